@@ -6,7 +6,7 @@ BIN := .venv/$(SCRIPTS)
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt
 UV := $(BIN)/uv pip install --quiet --python .venv -c constraints.txt
 PYTEST := pytest -ra -n 3 --dist worksteal
-SOURCES := pyproject.toml constraints.txt $(wildcard src/offbeat/*/*.c src/offbeat/*/*/*.c)
+SOURCES := pyproject.toml constraints.txt $(wildcard src/offbeat/*/*.c src/offbeat/*/*/*/*.c)
 
 # Each of these files marks an installation in .venv: uv, offbeat alone, and the development tools.
 HAS_UV := .venv/.uv

@@ -25,8 +25,8 @@ import pytest
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.gradient_time import dismiss_gradient_time
-from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.simulator.gradient_time import dismiss_gradient_time
+from offbeat.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
 from offbeat.system.platforms import is_linux
 from offbeat.testing import small_experiment
@@ -77,7 +77,7 @@ def pytest_make_collect_report(collector):
 # The fork server preloads these. Otherwise, each process that a test starts would spend seconds
 # importing them.
 IMPORTED = (
-    "offbeat.distributed",
+    "offbeat.real.loop",
     "offbeat.testing",
     "offbeat.cli.commands.run",
     "torch._dynamo",

@@ -15,11 +15,11 @@ import torch
 from torch import nn
 
 import offbeat
-import offbeat.runtime
-from offbeat.experiments.building import SharedSettings
+import offbeat.real
 from offbeat.experiments.parsing.command_options import EXPERIMENT_FIELDS
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.problems import Digits, Objective, Split, Supervised
+from offbeat.simulator.building import SharedSettings
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_the_typed_settings_are_those_of_an_experiment_with_the_types_of_simulat
 
 
 def test_type_checkers_see_every_lazy_name_and_no_getattr():
-    for package in (offbeat, offbeat.methods, offbeat.compare, offbeat.runtime):
+    for package in (offbeat, offbeat.methods, offbeat.compare, offbeat.real):
         tree = ast.parse(inspect.getsource(package))
         assert "__getattr__" not in {getattr(node, "name", "") for node in tree.body}
         imports = (node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom))

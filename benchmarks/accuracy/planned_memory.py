@@ -19,8 +19,6 @@ from torch.multiprocessing.spawn import start_processes
 
 import offbeat
 from offbeat.compression import E3M0, Half
-from offbeat.distributed import startup
-from offbeat.distributed.elastic import member
 from offbeat.methods import (
     ADPSGD,
     AllReduceSGD,
@@ -30,6 +28,8 @@ from offbeat.methods import (
     StochasticGradientPush,
     StreamingDiLoCo,
 )
+from offbeat.real.loop import startup
+from offbeat.real.loop.elastic import member
 from offbeat.util.labels import label
 
 STREAMING = {"local_steps": 8, "fragments": 4, "overlap": 1}

@@ -23,8 +23,8 @@ import offbeat
 from offbeat.cluster import ALL_REDUCES, AllReduce, Cluster
 from offbeat.collectives import ALGORITHMS, SHARED, Chunk, cost
 from offbeat.core.messages import codec_of
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods.sgp import Share
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import small_experiment
 from offbeat.topology import OnePeerExponential, Ring
 

@@ -20,8 +20,8 @@ import torch
 import offbeat
 from benchmarks.common import options
 from offbeat.cluster import Lognormal
-from offbeat.experiments.runs import Run
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, StochasticGradientPush
+from offbeat.runs.run import Run
 
 METHODS = (AllReduceSGD(), AsyncSGD(), ADPSGD(), StochasticGradientPush())
 CLUSTER = offbeat.Cluster(workers=4, compute=Lognormal(seconds=0.04, sigma=0.3), slow={0: 2.0})

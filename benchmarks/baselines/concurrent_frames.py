@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from offbeat.cli import main
-from offbeat.transport import egress, peer, stream
+from offbeat.real.transport import egress, peer, stream
 
 
 def no_ingress(*_: object) -> None:

@@ -23,8 +23,8 @@ from offbeat.api import simulate_experiment
 from offbeat.compare import HALF_DECADES
 from offbeat.compare.tuning.search import tuning_seeds
 from offbeat.core.method import Method
-from offbeat.experiments.runs import Run
 from offbeat.grid.search import at_edge
+from offbeat.runs.run import Run
 from offbeat.system.parallel import parallel_map
 
 from .goals import REFERENCE, times

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from offbeat.experiments.runs import Run
+from offbeat.runs.run import Run
 
 REFERENCE = "AllReduceSGD"
 GOAL = 0.99

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 import offbeat
 from offbeat.core.method import Method
-from offbeat.experiments.runs import Run
+from offbeat.runs.run import Run
 
 from .groups import Place, Step
 from .workloads import Optimizer, RandomData, plain_step

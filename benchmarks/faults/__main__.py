@@ -40,7 +40,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.common import options
-from offbeat.experiments.processes.coordination.processes import run_processes
+from offbeat.real.processes.coordination.processes import run_processes
 from offbeat.testing.observed import DEADLINE_SECONDS
 from tests.support.leaks import adopt_orphans
 

@@ -12,7 +12,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from offbeat.experiments.runs import load_run
+from offbeat.runs.run import load_run
 from tests.support.leaks import Resources, folders_of
 
 from .outcomes import WORKERS

@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterator
 
-from offbeat.experiments.processes.coordination.processes import run_processes
 from offbeat.methods import METHODS, SGD
+from offbeat.real.processes.coordination.processes import run_processes
 
 from .disturbances import run_paused
 from .outcomes import LONG, Outcome, Settings, experiment, observed, survivors, synchronous

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from offbeat.cluster import Fault
 from offbeat.experiments.experiment import Experiment
-from offbeat.experiments.processes.worker.fault_injection import FaultInjector
+from offbeat.real.processes.worker.fault_injection import FaultInjector
 from offbeat.testing.kills import KilledRun, run_killed
 from offbeat.testing.observed import DEADLINE_SECONDS, wrong_with_samples
 

@@ -8,9 +8,9 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
 import offbeat
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD
 from offbeat.problems import CIFAR100
+from offbeat.training.experiment_setup import ExperimentSetup
 
 from .cifar import EPOCHS, LAMB_ON_ALL, WARMUP, LinearPerEpoch
 

@@ -12,9 +12,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 import offbeat
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD
 from offbeat.problems import MNIST
+from offbeat.training.experiment_setup import ExperimentSetup
 
 from .delayed import OPTIMIZERS
 

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from offbeat.experiments.locks import hold
+from offbeat.runs.locks import hold
 from offbeat.util.files import atomic_write
 
 Row = dict[str, str]

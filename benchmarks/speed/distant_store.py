@@ -24,8 +24,8 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
 import offbeat
-from offbeat.distributed.sharing import store
 from offbeat.methods import AsyncSGD
+from offbeat.real.loop.sharing import store
 
 TOTALS = Counter[str]()
 

@@ -24,9 +24,9 @@ from torch.utils.data import TensorDataset
 import offbeat
 from benchmarks.common import mnist, options
 from offbeat import Budget, Cluster
-from offbeat.experiments.training.evaluation import MAX_TRAIN_SAMPLES
 from offbeat.methods import SGD, AllReduceSGD
 from offbeat.problems import Supervised
+from offbeat.training.evaluation import MAX_TRAIN_SAMPLES
 
 BATCH_SIZE, WIDTH = 32, 16
 CHECK_EVERY, CHECK_BATCH_SIZE = 5, 64

@@ -23,8 +23,8 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import options
+from offbeat.real.transport.transport import Transport
 from offbeat.system.forks import start_fork_server
-from offbeat.transport.transport import Transport
 
 SIZES = (64, 100_000, 25_000_000, 100_000_000)
 SECRET = b"benchmark"

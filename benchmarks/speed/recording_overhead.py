@@ -20,9 +20,9 @@ import torch
 
 import offbeat
 from benchmarks.common import options
-from offbeat.distributed.monitoring.monitor import Monitor
+from offbeat.experimental.script_comparison.jobs import smooth_losses
 from offbeat.methods import LocalSGD
-from offbeat.planning.scripts.jobs import smooth_losses
+from offbeat.real.loop.monitoring.monitor import Monitor
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "gpt_ddp.py"
 METHODS = ("AllReduceSGD", "LocalSGD(local_steps=20)", "DiLoCo(local_steps=20)", "SGP")

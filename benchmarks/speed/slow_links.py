@@ -44,9 +44,9 @@ from benchmarks.common.ours import NEVER
 from offbeat.api import simulate_experiment
 from offbeat.cluster import Lognormal
 from offbeat.core.method import Method
-from offbeat.experiments.runs import Run, load_run
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import AllReduceSGD, LocalSGD, StochasticGradientPush
+from offbeat.runs.run import Run, load_run
 from tests.support.machines import Machines
 from tests.support.namespaces import Network, NetworkHost, skip_reason
 

@@ -24,8 +24,8 @@ import torch
 import torch.distributed as dist
 
 from offbeat.collectives import BACKENDS
-from offbeat.distributed.protocol import torch_collectives
-from offbeat.runtime.host.process_groups import BACKEND_FACTORIES
+from offbeat.real.host.process_groups import BACKEND_FACTORIES
+from offbeat.real.loop.protocol import torch_collectives
 from tests.accelerators.stand_in import DEVICE, library, patience, violations
 
 library.use_in_collective.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_bool

@@ -11,10 +11,10 @@ import torch
 from offbeat import Fault, compression, methods, optim
 from offbeat.analysis import Settings, analyze
 from offbeat.encoding import decode, encode
-from offbeat.experiments.processes.coordination.processes import run_processes
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.problems import Digits, Supervised
-from offbeat.runtime.host.streams import StreamLock
+from offbeat.real.host.streams import StreamLock
+from offbeat.real.processes.coordination.processes import run_processes
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import checks
 from tests.accelerators import stand_in
 from tests.accelerators.stand_in import DEVICE

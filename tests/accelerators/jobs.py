@@ -14,16 +14,16 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import offbeat
 from offbeat import compression, methods
-from offbeat.distributed.balancing.settings import Balance
-from offbeat.distributed.monitoring.clock import BusyClock
-from offbeat.distributed.protocol import snapshot_vote
-from offbeat.distributed.protocol.backends import Backends
-from offbeat.distributed.protocol.torch_collectives import TorchCollectives
-from offbeat.distributed.step import nodes, reducer
-from offbeat.integrations.ddp import hooks
-from offbeat.integrations.ddp.environment import Settings
-from offbeat.runtime.host import streams
-from offbeat.runtime.rendezvous.store import serve_store
+from offbeat.experimental.launch import hooks
+from offbeat.experimental.launch.environment import Settings
+from offbeat.real.host import streams
+from offbeat.real.loop.balancing.settings import Balance
+from offbeat.real.loop.monitoring.clock import BusyClock
+from offbeat.real.loop.protocol import snapshot_vote
+from offbeat.real.loop.protocol.backends import Backends
+from offbeat.real.loop.protocol.torch_collectives import TorchCollectives
+from offbeat.real.loop.step import nodes, reducer
+from offbeat.real.rendezvous.store import serve_store
 from offbeat.testing import job_script
 from offbeat.testing.jobs import check_job
 from offbeat.topology import RandomMatching

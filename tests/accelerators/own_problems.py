@@ -15,12 +15,12 @@ from offbeat.analysis import Settings, analyze
 from offbeat.cli import main
 from offbeat.cli.commands import doctor
 from offbeat.compare.tuning.tasks import FinalRun
-from offbeat.experiments.simulator.footprint import model_bytes
-from offbeat.experiments.training import gradient_backends
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.experiments.training.vmap import VmapEvaluator
 from offbeat.grid.tasks import Outcome
 from offbeat.problems import DataError, DatasetSplit, Split, Supervised, datasets
+from offbeat.simulator.footprint import model_bytes
+from offbeat.training import gradient_backends
+from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.training.vmap import VmapEvaluator
 from tests.accelerators import stand_in
 from tests.accelerators.stand_in import DEVICE
 

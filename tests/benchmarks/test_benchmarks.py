@@ -21,8 +21,8 @@ import pytest
 import torch
 
 from offbeat.core.trace import Trace
-from offbeat.experiments.runs import Metrics, Run
 from offbeat.methods import SGD
+from offbeat.runs.run import Metrics, Run
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import simulated, small_experiment
 from tests.support.hosts import wait_until

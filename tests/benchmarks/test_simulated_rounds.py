@@ -10,9 +10,9 @@ from torch import nn
 from benchmarks.accuracy import simulated_rounds
 from offbeat.cluster import Cluster, Constant
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DPSGD, AllReduceSGD, StochasticGradientPush
 from offbeat.problems import Split, Supervised
+from offbeat.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.slow
 

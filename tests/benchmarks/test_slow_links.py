@@ -14,8 +14,8 @@ import torch
 from benchmarks.speed import slow_links
 from offbeat.cluster import Constant
 from offbeat.core.trace import Trace
-from offbeat.experiments.runs import Run
 from offbeat.methods import AllReduceSGD
+from offbeat.runs.run import Run
 from offbeat.testing import simulated, small_experiment
 from tests.support.namespaces import Network, left_over, skip_reason
 

@@ -7,7 +7,7 @@ import pytest
 from offbeat.calibration import fit_run
 from offbeat.cli import main
 from offbeat.core.trace import DELIVERED, Trace
-from offbeat.experiments.runs import load_run
+from offbeat.runs.run import load_run
 
 
 @pytest.fixture(autouse=True)

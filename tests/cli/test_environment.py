@@ -18,7 +18,7 @@ from offbeat.cli import main
 from offbeat.cli.commands import simulate as simulate_command
 from offbeat.cli.directories import lock_directory, output_directory
 from offbeat.cli.errors import UsageError
-from offbeat.experiments import locks
+from offbeat.runs import locks
 from tests.support.runtime import VARIABLES, torchrun
 
 SMALL = ("--method", "SGD", "--problem", "LeastSquares", "--workers", "2", "--budget.samples", "80")

@@ -48,7 +48,7 @@ def without_training(first_release, tmp_path, monkeypatch):
     monkeypatch.setattr("offbeat.cli.commands.launch.Settings.export", stop)
     monkeypatch.setattr("offbeat.cli.commands.doctor.require_device", stop)
     monkeypatch.setattr("offbeat.cli.commands.study.run_study", stop)
-    monkeypatch.setattr("offbeat.planning.scripts.jobs.Jobs._launch", stop)
+    monkeypatch.setattr("offbeat.experimental.script_comparison.jobs.Jobs._launch", stop)
     monkeypatch.setattr("offbeat.problems.FashionMNIST.data", stop)  # It would be downloaded.
     Path("train.py").touch()
 

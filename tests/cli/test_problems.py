@@ -9,11 +9,11 @@ from torch import nn
 
 from offbeat.cli import main
 from offbeat.cli.commands.problems import problems_tables
-from offbeat.experiments.run_files import load_parameters
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD
 from offbeat.problems import PROBLEMS, LeastSquares, Split, Supervised
+from offbeat.runs.files import load_parameters
 from offbeat.testing import small_experiment
+from offbeat.training.experiment_setup import ExperimentSetup
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "my_problem.py"
 

@@ -10,7 +10,7 @@ from offbeat import load_run
 from offbeat.cli import main
 from offbeat.cli.job_marker import job_marker
 from offbeat.cli.machines.resuming import restart_directory
-from offbeat.experiments.run_files import MetricsFile
+from offbeat.runs.files import MetricsFile
 from tests.support.directories import contents
 
 OPTIONS = "--method AsyncSGD --problem LeastSquares --workers 2 --optimizer Adam(lr=0.01)"

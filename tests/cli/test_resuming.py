@@ -13,11 +13,11 @@ import pytest
 
 from offbeat.cli import main
 from offbeat.cli.machines import resuming
-from offbeat.experiments.runs import load_run
-from offbeat.experiments.training.checkpoint import Checkpoint, latest_checkpoint
+from offbeat.engine.recording.journal import Journals
 from offbeat.methods import SyncSGD
-from offbeat.runtime.recording.journal import Journals
+from offbeat.runs.run import load_run
 from offbeat.testing import small_experiment
+from offbeat.training.checkpoint import Checkpoint, latest_checkpoint
 from offbeat.util.errors import RunError
 from tests.support.directories import contents
 from tests.support.node_states import Held

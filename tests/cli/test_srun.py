@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 from offbeat import load_run
-from offbeat.experiments.training.checkpoint import checkpoints
-from offbeat.runtime.recording.journal import JournalError, read_journal
+from offbeat.engine.recording.journal import JournalError, read_journal
+from offbeat.training.checkpoint import checkpoints
 from tests.support.commands import Command
 from tests.support.hosts import wait_until
 from tests.support.runtime import is_rank_of_srun

@@ -21,8 +21,8 @@ from offbeat.cluster.catalogue import preset_description, preset_names
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.serialization import to_config
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD
+from offbeat.simulator.simulation import Simulation
 from tests.support.experiments import small_experiment
 
 NAMES = ("datacentre", "home-internet", "one-straggler", "spot-instances", "two-data-centres")

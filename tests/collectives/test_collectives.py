@@ -22,16 +22,16 @@ from offbeat.collectives import (
     shared,
 )
 from offbeat.core.messages import codec_of
-from offbeat.experiments.simulator.network import UniformNetwork
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.experiments.training.gradient_backends import SerialEvaluator
-from offbeat.experiments.training.replay import replay_run
 from offbeat.methods import AllReduceSGD, RingAllReduceSGD
 from offbeat.problems import Digits
+from offbeat.real.transport.wire.addresses import local_address
+from offbeat.simulator.network import UniformNetwork
+from offbeat.simulator.simulation import Simulation
 from offbeat.tensors import vectors
 from offbeat.tensors.parameters import Layout
-from offbeat.transport.wire.addresses import local_address
+from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.training.gradient_backends import SerialEvaluator
+from offbeat.training.replay import replay_run
 from tests.support.experiments import small_experiment
 from tests.support.runtime import Host, run_processes
 

@@ -12,9 +12,9 @@ from offbeat.collectives.elastic.quorum import PROBE
 from offbeat.collectives.elastic.worker import SLICES_IN_FLIGHT
 from offbeat.compression import Half, Sign
 from offbeat.encoding import decode, encode
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DPSGD, AllReduceSGD, DiLoCo, HierarchicalLocalSGD, LocalSGD, SlowMo
 from offbeat.problems import Digits
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import check_method, simulated
 from offbeat.testing.elastic import Cut, ElasticAudit, Poison
 from tests.support.elastic_methods import METHODS

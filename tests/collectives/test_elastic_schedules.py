@@ -6,8 +6,8 @@ import pytest
 
 from offbeat.collectives.elastic import Quorum, worker
 from offbeat.collectives.elastic.links import Links
-from offbeat.experiments.simulator.coordinator import Coordinator
-from offbeat.runtime.engine.elastic import ElasticWorker
+from offbeat.engine.elastic import ElasticWorker
+from offbeat.simulator.coordinator import Coordinator
 from offbeat.testing.elastic import check_elastic
 from tests.support.elastic_methods import METHODS
 

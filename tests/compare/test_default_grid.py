@@ -17,14 +17,14 @@ from offbeat import Budget, Cluster, compare_methods
 from offbeat.cli import main
 from offbeat.compare import HALF_DECADES
 from offbeat.compare.grids import Grids
-from offbeat.compare.rows.entries import Trial
 from offbeat.compare.tuning.race import as_race
 from offbeat.compare.tuning.search import best_rate, default_rates, score_rate
-from offbeat.experiments.training.schedulers import overrides_learning_rate
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Supervised
+from offbeat.results.rows.entries import Trial
 from offbeat.schedule import TorchSchedule
 from offbeat.testing import small_experiment
+from offbeat.training.schedulers import overrides_learning_rate
 from offbeat.util.progress import Counter
 
 WIDE = [float(f"{digit}e{power}") for power in range(-7, 2) for digit in (1, 3)]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from offbeat.report.runs.curves import chart_of
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 from tests.support.projects import FAILURE, command
 from tests.support.projects import project as project
 

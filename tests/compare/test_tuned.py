@@ -13,7 +13,7 @@ from offbeat import Budget, Cluster
 from offbeat.cli import main
 from offbeat.methods import DPSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares, Supervised
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 from offbeat.schedule import TorchSchedule
 from offbeat.topology import Complete, Ring
 from tests.support.comparisons import interrupt_after, models

@@ -7,13 +7,13 @@ from torch.optim import SGD, Adam
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 from offbeat import Budget, Cluster, compare_methods, compare_runs, methods
-from offbeat.compare.rows.settings import with_batch_size
 from offbeat.experiments.config import experiment_of
-from offbeat.experiments.naming import without_replaced
 from offbeat.methods import AsyncSGD, DelayCompensatedSGD, LocalSGD
 from offbeat.problems import LeastSquares
 from offbeat.report.runs.curves import chart_of
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
+from offbeat.results.rows.settings import with_batch_size
+from offbeat.runs.naming import without_replaced
 from offbeat.schedule import TorchSchedule
 from tests.support.curves import with_losses
 

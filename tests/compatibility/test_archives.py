@@ -11,16 +11,16 @@ import torch
 import offbeat
 from offbeat import hogwild
 from offbeat.charts.model import Exhibits
-from offbeat.experiments.simulator.checkpoints.state import ROUNDS_FILE, SIMULATOR_FILE
-from offbeat.experiments.simulator.checkpoints.values import loads
-from offbeat.experiments.training.checkpoint import load_checkpoint
+from offbeat.engine.node_state import read_state
+from offbeat.engine.recording.journal import read_journal
 from offbeat.report.analysis.results import Results
-from offbeat.report.sweep import load_sweep
-from offbeat.runtime.engine.node_state import read_state
-from offbeat.runtime.recording.journal import read_journal
+from offbeat.results.reading.sweep_files import load_sweep
+from offbeat.simulator.checkpoints.state import ROUNDS_FILE, SIMULATOR_FILE
+from offbeat.simulator.checkpoints.values import loads
 from offbeat.studies import load_results, load_study
 from offbeat.studies.store import directory_settings
 from offbeat.textio.csv_output import read_rows
+from offbeat.training.checkpoint import load_checkpoint
 from tests.support.releases import FOLDER, RELEASES
 
 ARCHIVES = sorted(FOLDER.glob("*/*.tar.xz"))

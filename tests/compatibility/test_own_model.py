@@ -12,9 +12,9 @@ import torch
 import yaml
 
 import offbeat
-from offbeat.experiments.run_files import versions
-from offbeat.experiments.simulator.checkpoints import Checkpointing
-from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.runs.files import versions
+from offbeat.simulator.checkpoints import Checkpointing
+from offbeat.simulator.simulation import Simulation
 from tests.support.releases import FOLDER
 
 from .stored import assert_close, command, model_of

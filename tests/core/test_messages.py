@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from offbeat.core.messages import DTYPES, MessageError, codec_of, message, unpack
-from offbeat.transport.shm.buffers import Pool
+from offbeat.real.transport.shm.buffers import Pool
 from tests.support.pools import total_bytes
 
 

@@ -13,8 +13,6 @@ from offbeat import Cluster, message
 from offbeat.cluster import Constant, Exponential, Fault
 from offbeat.core.senders import NO_WORKER, Senders
 from offbeat.core.trace import TABLES, Trace
-from offbeat.experiments.simulator.checkpoints import Checkpointing
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import (
     DPSGD,
     AsyncSGD,
@@ -27,6 +25,8 @@ from offbeat.methods import (
 from offbeat.methods.async_sgd import Pull, Push
 from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.report.html.staleness import gradient_owners
+from offbeat.simulator.checkpoints import Checkpointing
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import small_experiment
 from offbeat.testing.experiments import simulated
 from offbeat.testing.resumption import run_with_resumptions

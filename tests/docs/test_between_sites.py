@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from offbeat.cli import main
-from offbeat.transport.wire.framing import MAGIC, VERSION, Kind
+from offbeat.real.transport.wire.framing import MAGIC, VERSION, Kind
 from tests.docs.pages import ROOT
 from tests.support.commands import Command
 from tests.support.namespaces import skip_reason

@@ -6,7 +6,6 @@ import re
 import shlex
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -80,12 +79,10 @@ def test_the_index_lists_every_page():
         assert page == "README.md" or in_studies or f"({page})" in PAGES["README.md"]
 
 
-def test_the_architecture_table_matches_the_import_contract():
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
-    layers = [row.split(" | ") for row in contracts["contracts"][0]["layers"] if row != "__main__"]
-    table = PAGES["design/architecture.md"].partition("## Layers")[2]
-    rows = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
-    assert [row.replace("`", "").split(", ") for row in rows] == layers
+def test_the_architecture_tree_names_every_package():
+    tree = PAGES["design/architecture.md"].split("```")[1]
+    packages = {path.parent.name for path in ROOT.glob("src/offbeat/*/__init__.py")}
+    assert packages <= set(re.findall(r"(\w+)/", tree))
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.stem)

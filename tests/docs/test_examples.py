@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import torch
 
+from offbeat.engine.node_state import read_state
 from offbeat.problems import MNIST
 from offbeat.problems.mnist import IDXSet
-from offbeat.runtime.engine.node_state import read_state
 from tests.support.examples import TEXT, run
 from tests.support.loop_ranks import VARIABLES, assert_fine, run_ranks
 from tests.support.published import idx, published

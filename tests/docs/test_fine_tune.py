@@ -10,9 +10,9 @@ from peft import LoraConfig, get_peft_model
 from torch.utils.data import TensorDataset
 
 import offbeat
-from offbeat.experiments.building import build_experiment
-from offbeat.experiments.simulator.footprint import needed_bytes
 from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
+from offbeat.simulator.building import build_experiment
+from offbeat.simulator.footprint import needed_bytes
 from tests.docs.pages import ROOT
 
 pytestmark = pytest.mark.slow

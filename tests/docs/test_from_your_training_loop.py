@@ -12,8 +12,8 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import Subset, WeightedRandomSampler
 
 import offbeat
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AllReduceSGD, LocalSGD
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.docs.pages import ROOT, python_blocks
 
 pytestmark = pytest.mark.slow

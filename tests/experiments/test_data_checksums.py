@@ -13,7 +13,7 @@ from offbeat.experiments.identity.data_checksums import (
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.problems import Split
 from offbeat.report.runs.curves import chart_of
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 from tests.support.lines import SMALL, line, regression
 
 

@@ -8,9 +8,9 @@ import torch
 
 import offbeat
 from offbeat import api
-from offbeat.experiments import live
 from offbeat.methods import AllReduceSGD, AsyncSGD
 from offbeat.problems import LeastSquares
+from offbeat.simulator import live
 
 BASE = offbeat.Experiment(
     method=AllReduceSGD(),

@@ -9,22 +9,22 @@ import torch
 from offbeat import Budget, Cluster, Experiment
 from offbeat.cluster import Fault
 from offbeat.compare.earlier import _MENTIONED
-from offbeat.experiments.building import default_parts
 from offbeat.experiments.config_diff import COMPUTATION_SETTINGS
-from offbeat.experiments.simulator.equal_workers import has_equal_workers
-from offbeat.experiments.training.checkpoint import _FIXED_SETTINGS
 from offbeat.methods import AllReduceSGD, PowerSGD
 from offbeat.problems import AllData, LeastSquares
 from offbeat.replicas.grouping import _is_eligible
 from offbeat.schedule import TorchSchedule
+from offbeat.simulator.building import default_parts
+from offbeat.simulator.equal_workers import has_equal_workers
+from offbeat.training.checkpoint import _FIXED_SETTINGS
 
 PLACES = {
-    "fixed": "must it stay on resuming? _FIXED_SETTINGS in experiments/training/checkpoint.py",
+    "fixed": "must it stay on resuming? _FIXED_SETTINGS in training/checkpoint.py",
     "tuning": "does the best learning rate depend on it? _MENTIONED in compare/earlier.py",
     "rounding": "may seeds differ in it? COMPUTATION_SETTINGS in experiments/config_diff.py",
     "replicas": "does the value rule out replicas? _is_eligible in replicas/grouping.py",
     "sharing": "does the value make the workers of all-reduce differ? has_equal_workers in "
-    "experiments/simulator/equal_workers.py",
+    "simulator/equal_workers.py",
 }
 CRASH = Cluster(workers=4, faults=(Fault(kind="crash", rank=1, at=1),))
 SCHEDULER = TorchSchedule(partial(torch.optim.lr_scheduler.StepLR, step_size=1), every="epoch")

@@ -15,11 +15,11 @@ from offbeat import cluster, compression, methods, problems, schedule, topology
 from offbeat.experiments.class_notes import with_class_notes
 from offbeat.experiments.config import experiment_of
 from offbeat.experiments.overrides import replaced
-from offbeat.experiments.training.vmap import programs_of
 from offbeat.methods import DPSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares, Split, Supervised
 from offbeat.replicas.grouping import can_share
 from offbeat.topology.neighborhood import neighbors
+from offbeat.training.vmap import programs_of
 from offbeat.util.plain_classes import rebuild
 
 UNDECLARED = "has no @dataclass of its own"

@@ -14,9 +14,9 @@ from offbeat.cli import main
 from offbeat.compare import compare_runs
 from offbeat.experiments.description import describe, describe_saved
 from offbeat.experiments.saved import announce_imports
-from offbeat.experiments.training.checkpoint import latest_checkpoint, save_checkpoint
 from offbeat.methods import METHODS, AsyncSGD, LocalSGD
 from offbeat.migrations.runs import RUN, SavedRun
+from offbeat.training.checkpoint import latest_checkpoint, save_checkpoint
 
 SOURCE = """
 import sys

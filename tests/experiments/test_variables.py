@@ -7,7 +7,7 @@ import torch
 
 import offbeat
 from offbeat.methods import SGD, AsyncSGD
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 from tests.support.lines import SMALL, line, regression
 
 PRELUDE = """

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.experiments.run_files import run_directories
 from offbeat.methods import AsyncSGD
+from offbeat.runs.files import run_directories
 from tests.support.open_files import OpenFiles
 
 SHARED = {"budget": offbeat.Budget(samples=400), "cluster": offbeat.Cluster(workers=2)}

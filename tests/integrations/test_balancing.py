@@ -19,7 +19,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
 from offbeat import RunError, load_run
-from offbeat.integrations.ddp import hooks
+from offbeat.experimental.launch import hooks
 from offbeat.methods import ADPSGD, AllReduceSGD, DiLoCo, LocalSGD
 from tests.support.balancing import Data, Seen, assert_same_steps, balanced, sizes_of
 from tests.support.launching import connect, start

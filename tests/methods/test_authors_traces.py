@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from offbeat.compression import BlockTopK
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DESLOC, SPARTA, DeMo, DiLoCo, SparseLoCo
 from offbeat.methods.compressed_all_reduce import ErrorMemory
 from offbeat.methods.outer_compression import OuterErrors
 from offbeat.schedule import Schedule
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, small_experiment
 
 TRACES = Path(__file__).with_name("traces")

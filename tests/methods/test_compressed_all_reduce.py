@@ -10,14 +10,14 @@ from torch import nn
 from offbeat.cluster import Cluster
 from offbeat.compression import QSGD, Compressed, Half, Identity, RandomK, Sign, TopK
 from offbeat.core.messages import codec_of
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AllReduceSGD, CompressedAllReduceSGD, PowerSGD, RingAllReduceSGD
 from offbeat.methods.compressed_all_reduce import ErrorMemory
 from offbeat.methods.power_sgd import LowRank, orthonormal
 from offbeat.problems import Digits, Split, Supervised
+from offbeat.simulator.simulation import Simulation
 from offbeat.tensors.parameters import Layout
 from offbeat.testing import Quadratic, simulated
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.experiments import small_experiment
 from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.power_sgd_ranks import STEPS, WORKERS, experiment, main

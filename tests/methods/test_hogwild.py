@@ -16,20 +16,20 @@ import torch
 from offbeat.api import run_experiment
 from offbeat.cluster import Cluster, Fault, Lognormal
 from offbeat.cluster import Constant as Equal
+from offbeat.engine.node_state import read_state
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.checkpoint import latest_checkpoint
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.experiments.training.gradient_backends import SerialEvaluator
-from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.shared_parameters import CommonParameters, MappedParameters
 from offbeat.methods import SGD, Hogwild
 from offbeat.problems import Digits
-from offbeat.runtime.engine.node_state import read_state
+from offbeat.real.transport.wire.addresses import local_address
 from offbeat.schedule import Constant, Cosine
+from offbeat.simulator.simulation import Simulation
 from offbeat.system.forks import import_timeout, worker_context
 from offbeat.testing import Quadratic, simulated, small_experiment
-from offbeat.transport.wire.addresses import local_address
+from offbeat.training.checkpoint import latest_checkpoint
+from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.training.gradient_backends import SerialEvaluator
+from offbeat.training.replay import replay_run
+from offbeat.training.shared_parameters import CommonParameters, MappedParameters
 from tests.support.runtime import Host, run_processes
 
 UNEVEN = Cluster(workers=4, compute=Lognormal(sigma=0.5), slow={1: 3.0})

@@ -7,16 +7,16 @@ import torch
 from torch import nn
 
 from offbeat.cluster import Cluster, Constant
+from offbeat.engine.causes import Kind
+from offbeat.engine.recording.journal import read_journal
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.checkpoint import load_checkpoint
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.experiments.training.replay import replay_run
 from offbeat.methods import ADPSGD, METHODS, SlowMo, StochasticGradientPush
 from offbeat.methods.sgp import PushSum
-from offbeat.runtime.engine.causes import Kind
-from offbeat.runtime.recording.journal import read_journal
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, random_cluster, small_experiment
+from offbeat.training.checkpoint import load_checkpoint
+from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.training.replay import replay_run
 from tests.support.hosts import wait_until
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 from tests.support.runtime import distribute, replay_loop, run_processes, saved_snapshots

@@ -9,11 +9,11 @@ from offbeat.cluster import Cluster, Fault
 from offbeat.core.messages import message
 from offbeat.core.suspensions import PeerLost
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.delivery import Post
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import ADPSGD, StochasticGradientPush
 from offbeat.methods.ad_psgd import Difference, Offer
 from offbeat.methods.sgp import MIN_SENDING_WEIGHT, PushSum, Share
+from offbeat.simulator.delivery import Post
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Ledger, audited, check_conservation, check_ledger, random_cluster
 from offbeat.topology import Complete, Graph, Ring
 from tests.support.experiments import small_experiment

@@ -7,7 +7,6 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import (
     ADPSGD,
     BMUF,
@@ -33,6 +32,7 @@ from offbeat.methods.sparse_async_sgd import dense, part_of
 from offbeat.methods.streaming_diloco import Reductions
 from offbeat.problems import Split, Supervised
 from offbeat.schedule import Cosine
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import simulated, small_experiment
 from offbeat.topology import (
     BipartiteMatching,

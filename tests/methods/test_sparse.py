@@ -15,17 +15,17 @@ from torch import Tensor, nn
 import offbeat
 from offbeat import Budget, Cluster, Method, Node
 from offbeat.core.suspensions import Gradient
-from offbeat.experiments.training.gradient_backends import (
+from offbeat.methods import SGD, AllReduceSGD, AsyncSGD
+from offbeat.problems import Split, Supervised
+from offbeat.tensors.parameters import Layout, SparseVector
+from offbeat.training.gradient_backends import (
     PendingGradient,
     PoolEvaluator,
     SerialEvaluator,
     choose_evaluator,
 )
-from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.vmap import VmapEvaluator
-from offbeat.methods import SGD, AllReduceSGD, AsyncSGD
-from offbeat.problems import Split, Supervised
-from offbeat.tensors.parameters import Layout, SparseVector
+from offbeat.training.replay import replay_run
+from offbeat.training.vmap import VmapEvaluator
 from tests.support.runtime import distribute
 
 WORDS = 40
@@ -199,7 +199,7 @@ def test_an_undeclared_sparse_gradient_under_vmap_gives_a_short_error():
     evaluator = VmapEvaluator(Hidden(), PROBLEM.loss, TRAIN)
     job = PendingGradient(torch.zeros(2 * WORDS), torch.arange(4), 0)
     evaluator.ask(job)
-    with pytest.raises(offbeat.experiments.training.gradient_backends.EvaluatorError) as caught:
+    with pytest.raises(offbeat.training.gradient_backends.EvaluatorError) as caught:
         evaluator.answer(job)
     assert "cannot be batched with vmap" in str(caught.value)
     assert "use --evaluator serial" in str(caught.value)

@@ -15,7 +15,6 @@ from offbeat.cluster import Cluster, Constant
 from offbeat.collectives import Chunk
 from offbeat.core.messages import codec_of, message
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import (
     ADPSGD,
     DPSGD,
@@ -35,6 +34,7 @@ from offbeat.methods.dc_asgd import compensate_delay
 from offbeat.methods.slowmo import slow_momentum
 from offbeat.problems import Digits
 from offbeat.schedule import Cosine, Steps
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, fingerprint, simulated
 from offbeat.topology import Exponential, OnePeerExponential, Ring, WeightedGraph
 from offbeat.topology.mixing import mixing_matrix

@@ -7,6 +7,7 @@ import pytest
 import offbeat
 from offbeat import hogwild
 from offbeat.charts.model import Exhibits
+from offbeat.engine.recording.journal import JournalError, _read_validated
 from offbeat.experiments.config import load_cluster
 from offbeat.grid.manifest import read_flat
 from offbeat.methods import SGD
@@ -14,7 +15,6 @@ from offbeat.migrations.grids import GRID
 from offbeat.migrations.runs import RUN
 from offbeat.problems import LeastSquares
 from offbeat.report.analysis.results import Results
-from offbeat.runtime.recording.journal import JournalError, _read_validated
 from offbeat.studies.store import directory_settings
 
 NEWER = r"has format version 99, but offbeat \S+ reads only up to version \d; upgrade offbeat$"

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import offbeat
 from offbeat.experiments.config import load_experiment
-from offbeat.experiments.training.checkpoint import latest_checkpoint
 from offbeat.grid.manifest import read_document
 from offbeat.methods import SGD
 from offbeat.migrations.configs import CONFIG
 from offbeat.migrations.format import Format
 from offbeat.problems import LeastSquares
-from offbeat.report.sweep import load_sweep
+from offbeat.results.reading.sweep_files import load_sweep
+from offbeat.training.checkpoint import latest_checkpoint
 from tests.support.releases import unpack
 
 SOURCE = Path(offbeat.__file__).parent

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from offbeat.encoding import decode, encode
+from offbeat.engine.node_state import OptimizerState
 from offbeat.methods import SGD
 from offbeat.optim import LAMB, Delayed, NormalDelay
-from offbeat.runtime.engine.node_state import OptimizerState
 from offbeat.system.platforms import is_linux
 from offbeat.tensors.flat_optimizer import ParameterOptimizer
 from offbeat.tensors.parameters import Layout

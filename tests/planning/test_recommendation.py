@@ -15,8 +15,8 @@ from offbeat.cluster import Access, Backbone, Lognormal, Site
 from offbeat.compression import E3M0, Half
 from offbeat.planning import links, planner
 from offbeat.problems import Digits
+from offbeat.real.transport.wire.streams import stream_count
 from offbeat.report.plan import text
-from offbeat.transport.wire.streams import stream_count
 
 plan = functools.partial(offbeat.plan, steps=4, winner_map=False)
 HOMES = Cluster(workers=8, bandwidth="100Mbit/s", latency="20ms", parameters="1B")

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AsyncSGD
 from offbeat.problems import AllData, LeastSquares
+from offbeat.training.experiment_setup import ExperimentSetup
 
 EXPERIMENT = offbeat.Experiment(
     method=AsyncSGD(),

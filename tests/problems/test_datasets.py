@@ -15,10 +15,10 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 import offbeat
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.experiments.training.replay import replay_run
 from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import ByLabel, Split, StreamSplit, Supervised, datasets
+from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.training.replay import replay_run
 
 X = torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)
@@ -141,7 +141,7 @@ def test_augmented_runs_are_reproducible_regardless_of_prefetching_and_evaluatio
 @pytest.mark.parametrize("platform", ["linux", pytest.param("darwin", marks=pytest.mark.slow)])
 def test_prefetched_batches_get_new_random_numbers_for_each_gradient(platform, monkeypatch):
     if platform != "linux":  # Readers are spawned, so the local function must be pickled.
-        monkeypatch.setattr("offbeat.experiments.training.loading.shares_imports", lambda: False)
+        monkeypatch.setattr("offbeat.training.loading.shares_imports", lambda: False)
     seen = []
 
     def collate(rows):

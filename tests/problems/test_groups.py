@@ -11,10 +11,10 @@ from torch.utils.data import TensorDataset
 
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.identity.digest import Digester
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import FedAvg, LocalSGD
 from offbeat.problems import ByGroup, DataError, Partition, Split, Supervised, shard
 from offbeat.testing import simulated, small_experiment
+from offbeat.training.experiment_setup import ExperimentSetup
 
 CAMERAS = torch.tensor([0] * 5 + [1, 2, 2, 3, 1] * 19)
 DATA = Split(CAMERAS[:, None].float(), torch.arange(100) % 4)

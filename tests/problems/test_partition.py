@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from offbeat.cluster import Cluster
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
 from offbeat.experiments.serialization import to_config
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import LocalSGD
 from offbeat.problems import IID, Batches, ByLabel, Digits, Dirichlet, shard, top_up
 from offbeat.problems.partition import even_parts
 from offbeat.testing import simulated, small_experiment
+from offbeat.training.experiment_setup import ExperimentSetup
 
 SEEDS = st.integers(0, 2**64 - 1)
 

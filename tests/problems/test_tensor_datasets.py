@@ -12,10 +12,10 @@ from torch.utils.data import Subset, TensorDataset, default_collate, random_spli
 
 import offbeat
 from offbeat.api import simulate_experiment
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AsyncSGD
 from offbeat.problems import DataError, DatasetSplit, Dirichlet, Split, Supervised, evaluate_model
 from offbeat.replicas import group_experiments
+from offbeat.training.experiment_setup import ExperimentSetup
 
 X = torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)

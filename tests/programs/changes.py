@@ -12,7 +12,7 @@ from unittest import mock
 import torch
 from torch import nn
 
-from offbeat.experiments.training import vmap
+from offbeat.training import vmap
 
 
 class Dropping(nn.Module):

@@ -13,10 +13,10 @@ from offbeat.cluster import Cluster, Fault
 from offbeat.compression import Half
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.optim import LARS
 from offbeat.replicas import execute, group_experiments, grouping, simulate_group
 from offbeat.replicas.model import StackedModel, _uses_cross_entropy
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import check_method, check_replicas, fingerprint
 from offbeat.testing.replicas import assert_same_run
 

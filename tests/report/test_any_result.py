@@ -19,7 +19,7 @@ from offbeat.hogwild import count_collisions
 from offbeat.methods import DPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import Digits, Supervised
 from offbeat.report.runs.curves import chart_of
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 from offbeat.topology import Complete, Ring
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")

@@ -6,7 +6,7 @@ import offbeat
 from offbeat import Budget, Cluster
 from offbeat.methods import AllReduceSGD, AsyncSGD, DelayCompensatedSGD, LocalSGD
 from offbeat.problems import LeastSquares
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 
 SHARED = {
     "problem": LeastSquares(dimension=2, batch_size=4),

@@ -13,7 +13,7 @@ import offbeat
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares, Split, Supervised
 from offbeat.report.runs.curves import chart_of
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 
 GAP, PENALTY = "generalization_gap", "training_penalty"
 X = torch.randn(24, 3, generator=torch.Generator().manual_seed(0))

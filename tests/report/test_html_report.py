@@ -29,8 +29,8 @@ from offbeat.report.html.network import network_data
 from offbeat.report.html.staleness import gradient_owners
 from offbeat.report.html.timeline import timeline_data
 from offbeat.report.publication import export_results
-from offbeat.report.runs.ranking import rankings
-from offbeat.report.runs.sources import named_runs
+from offbeat.results.reading.named_runs import named_runs
+from offbeat.results.reading.rankings import rankings
 from tests.support.curves import with_losses
 
 pytestmark = pytest.mark.slow

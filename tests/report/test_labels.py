@@ -9,9 +9,9 @@ import offbeat
 from offbeat.charts.drawing import draw
 from offbeat.charts.model import Chart, Mark, Panel, Series
 from offbeat.experiments.description import describe
-from offbeat.experiments.setting_text import legend_label, setup_text
 from offbeat.methods import AsyncSGD
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
+from offbeat.runs.setting_text import legend_label, setup_text
 from offbeat.testing import simulated, small_experiment
 
 

@@ -3,9 +3,9 @@
 import weakref
 
 import offbeat
-from offbeat.experiments import run_files
 from offbeat.methods import AsyncSGD
-from offbeat.report.runs.sources import named_runs
+from offbeat.results.reading.named_runs import named_runs
+from offbeat.runs import files as run_files
 from offbeat.testing import small_experiment
 
 

@@ -15,11 +15,11 @@ from offbeat.charts.images import PRINT_DPI, SCREEN_DPI
 from offbeat.charts.model import Chart, Mark, Panel, Series
 from offbeat.charts.palette import style_of
 from offbeat.core.trace import Trace
-from offbeat.experiments.reaching import time_to_target
-from offbeat.experiments.scripts import script_run
 from offbeat.methods import SGD
 from offbeat.report.publication import export_results
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
+from offbeat.runs.reaching import time_to_target
+from offbeat.runs.scripts import script_run
 from offbeat.testing import simulated, small_experiment
 from tests.support.curves import with_losses
 

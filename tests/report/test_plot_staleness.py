@@ -9,8 +9,8 @@ from matplotlib import pyplot
 import offbeat
 from offbeat import Budget, Cluster
 from offbeat.methods import AsyncSGD, FedBuff, SyncSGD
-from offbeat.report.runs.ranking import rankings
 from offbeat.report.runs.staleness import staleness_chart
+from offbeat.results.reading.rankings import rankings
 from offbeat.testing.experiments import Quadratic, simulated, small_experiment
 
 UNEVEN = Cluster(workers=3, slow={0: 5.0})

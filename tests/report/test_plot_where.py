@@ -17,7 +17,7 @@ from offbeat.cli import main
 from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import Split, Supervised
 from offbeat.report.kinds import KINDS, Kind
-from offbeat.report.runs.ranking import rankings
+from offbeat.results.reading.rankings import rankings
 from tests.support.sweeps import made_up_sweep
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")

@@ -15,8 +15,8 @@ from offbeat.cli import main
 from offbeat.compare import Trial
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
-from offbeat.report.runs.ranking import rankings
 from offbeat.report.runs.tuning import tuning_chart
+from offbeat.results.reading.rankings import rankings
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from offbeat.compare.ranking.effects import estimate
+from offbeat.results.ranking.effects import estimate
 from offbeat.studies import Study, StudyError, Verdict
 from offbeat.studies.cells import Cell
 from offbeat.studies.claims import decide, judge

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from offbeat.cli import main
-from offbeat.experiments.runs import load_run
 from offbeat.grid.executor import Execution
 from offbeat.grid.search import run_searches
+from offbeat.runs.run import load_run
 from offbeat.studies import StudyError, Verdict, check_study, load_study, run_study, study_names
 from offbeat.studies.cells import Planner
 from offbeat.studies.schema import Tuning

@@ -7,9 +7,9 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import Dataset
 
-from offbeat.distributed.balancing import balancer
-from offbeat.distributed.balancing.settings import Balance
 from offbeat.methods import AllReduceSGD
+from offbeat.real.loop.balancing import balancer
+from offbeat.real.loop.balancing.settings import Balance
 from tests.support.launching import job
 from tests.support.paces import gathered
 

@@ -4,7 +4,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from offbeat.transport.wire.tls import TLS
+from offbeat.real.transport.wire.tls import TLS
 
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
 

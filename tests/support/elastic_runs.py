@@ -8,10 +8,10 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from offbeat.collectives.elastic import COORDINATOR, Verdict
-from offbeat.runtime.engine.causes import Kind
-from offbeat.runtime.engine.clock import SECOND
-from offbeat.runtime.recording.journal import read_journal
-from offbeat.runtime.recording.verdicts import Incarnation, read_incarnations
+from offbeat.engine.causes import Kind
+from offbeat.engine.clock import SECOND
+from offbeat.engine.recording.journal import read_journal
+from offbeat.engine.recording.verdicts import Incarnation, read_incarnations
 from offbeat.testing.observed import ObservedRun, wrong_with_samples
 
 

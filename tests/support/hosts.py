@@ -8,9 +8,9 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from offbeat.transport.transport import Transport
-from offbeat.transport.wire.addresses import socket_address
-from offbeat.transport.wire.handshake import dial
+from offbeat.real.transport.transport import Transport
+from offbeat.real.transport.wire.addresses import socket_address
+from offbeat.real.transport.wire.handshake import dial
 
 SECRET = b"the run's secret"
 PATIENCE = 30.0

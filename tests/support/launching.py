@@ -6,8 +6,8 @@ import os
 
 import torch.distributed as dist
 
-from offbeat.integrations.ddp import hooks
-from offbeat.integrations.ddp.environment import Settings
+from offbeat.experimental.launch import hooks
+from offbeat.experimental.launch.environment import Settings
 from offbeat.methods import (
     AllReduceSGD,
 )

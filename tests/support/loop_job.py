@@ -13,8 +13,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from offbeat import methods, reestimate_statistics
-from offbeat.distributed import distribute
 from offbeat.problems import IID, Batches, Digits, shard
+from offbeat.real.loop import distribute
 from offbeat.util.errors import RunError
 from tests.support.loop_ranks import rank_and_size
 

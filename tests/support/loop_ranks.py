@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import torch
 import torch.distributed as dist
 
-from offbeat.distributed.model import ddp
+from offbeat.real.loop.model import ddp
 from offbeat.system.forks import start_fork_server
 from offbeat.util.errors import RunError
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
+from offbeat.engine.node_state import capture, read_state, restore
 from offbeat.experiments.experiment import Experiment
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.runtime.engine.node_state import capture, read_state, restore
+from offbeat.simulator.simulation import Simulation
 
 
 class Held(Simulation):

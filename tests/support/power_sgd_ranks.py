@@ -14,10 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.cluster import Cluster
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import PowerSGD
 from offbeat.problems import Split, Supervised
 from offbeat.tensors.parameters import Layout
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.loop_ranks import destroy_group
 
 WORKERS, STEPS = 2, 12

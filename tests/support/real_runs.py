@@ -15,9 +15,9 @@ import torch
 from offbeat.cluster import Cluster
 from offbeat.core.method import Method
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.runs import Run
-from offbeat.experiments.training.replay import replay_run
 from offbeat.problems import Digits
+from offbeat.runs.run import Run
+from offbeat.training.replay import replay_run
 from tests.support import runtime
 from tests.support.leaks import folders_of
 

@@ -8,19 +8,19 @@ from offbeat.system.platforms import is_linux
 
 # The `linux` marker for whole folders and modules of tests/. Other systems do not import them.
 LINUX_ONLY = (
-    "distributed",
+    "experimental",
     "integrations",
-    "planning/test_scripts.py",
-    "runtime/host/test_process_groups.py",
-    "runtime/rendezvous",
+    "real/host/test_process_groups.py",
+    "real/loop",
+    "real/rendezvous",
+    "real/transport/shm",
+    "real/transport/test_egress.py",
+    "real/transport/test_outages.py",
+    "real/transport/wire/test_handshake_tls.py",
+    "real/transport/wire/test_streams.py",
     "support/test_namespaces.py",
     "system/test_linux.py",
     "system/test_signals.py",
-    "transport/shm",
-    "transport/test_egress.py",
-    "transport/test_outages.py",
-    "transport/wire/test_handshake_tls.py",
-    "transport/wire/test_streams.py",
 )
 KNOWN_SKIPS = (
     r"needs (a GPU|two GPUs)",

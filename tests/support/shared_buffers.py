@@ -16,7 +16,7 @@ LARGE = 300_000
 @pytest.fixture
 def hosts(hosts, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Host]]:
     """Makes hosts that keep received tensors, without the queues that would carry small ones."""
-    monkeypatch.setattr("offbeat.transport.shm.queues.AVAILABLE", False)
+    monkeypatch.setattr("offbeat.real.transport.shm.queues.AVAILABLE", False)
     return functools.partial(hosts, keeps_tensors=True)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from offbeat.distributed import DistributedOptimizer
+from offbeat.real.loop import DistributedOptimizer
 
 example, period = Path(sys.argv[1]), int(sys.argv[2])
 killed, restarted, rejoined = (Path("..", name) for name in ("killed", "restarted", "rejoined"))

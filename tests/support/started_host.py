@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from offbeat.core.node import Node
-from offbeat.runtime.host.host import Host
+from offbeat.real.host.host import Host
+from offbeat.real.transport.wire.addresses import local_address
 from offbeat.schedule import Constant
 from offbeat.tensors.parameters import Layout
-from offbeat.transport.wire.addresses import local_address
 
 SIZE = 300_000
 """The length of a vector that is large enough to be sent without a copy."""

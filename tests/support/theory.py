@@ -3,8 +3,8 @@
 import torch
 
 from offbeat.cluster import Cluster, Constant
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.testing import simulated
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.experiments import small_experiment
 
 EQUAL = Constant(seconds=0.01)

@@ -173,7 +173,7 @@ def test_a_fault_given_as_a_dict_names_its_class():
 
 
 def test_a_worker_that_meets_a_locked_directory_reports_the_missing_guard(tmp_path, monkeypatch):
-    monkeypatch.setattr("offbeat.experiments.locks.hold", lambda file: False)
+    monkeypatch.setattr("offbeat.runs.locks.hold", lambda file: False)
     monkeypatch.setattr(multiprocessing.current_process(), "_inheriting", True, raising=False)
     monkeypatch.setattr("os._exit", sys.exit)
     with pytest.raises(SystemExit, match=str(MISSING_GUARD_CODE)):

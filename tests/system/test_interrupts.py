@@ -13,8 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.experiments.runs import load_run
-from offbeat.experiments.training.checkpoint import latest_checkpoint
+from offbeat.runs.run import load_run
 from offbeat.system import interrupts
 from offbeat.system.interrupts import (
     deferred_signals,
@@ -22,6 +21,7 @@ from offbeat.system.interrupts import (
     set_sigterm_callback,
     signal_handler,
 )
+from offbeat.training.checkpoint import latest_checkpoint
 from tests.support.commands import Command
 from tests.support.hosts import wait_until
 

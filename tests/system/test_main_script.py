@@ -19,12 +19,12 @@ import offbeat
 from offbeat.experiments.experiment import Experiment
 from offbeat.experiments.identity.imported_code import code_of, differing_definition
 from offbeat.experiments.identity.sent_variables import variables_to_send
-from offbeat.experiments.training import loading
-from offbeat.experiments.worker_check import expected_steps, has_same_steps
 from offbeat.methods import SGD, AllReduceSGD
 from offbeat.system import forks, parallel
 from offbeat.system.main_script import children_import_main
 from offbeat.system.pickling import Pickler, needs_script
+from offbeat.training import loading
+from offbeat.training.worker_check import expected_steps, has_same_steps
 from offbeat.util.userfile import reference_to
 
 SMALL = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=32)}

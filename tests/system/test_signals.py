@@ -18,9 +18,9 @@ from torch import nn
 
 import offbeat
 from offbeat.methods import DPSGD, AllReduceSGD
+from offbeat.real.transport.reactor import Reactor
 from offbeat.system import signals
 from offbeat.system.signals import DeferredSignals
-from offbeat.transport.reactor import Reactor
 from tests.support.hosts import wait_until
 from tests.support.loop_ranks import rank_and_size, run_ranks
 from tests.support.runtime import Host, Router, host, stepping

@@ -17,17 +17,17 @@ import offbeat
 from offbeat import Budget, Cluster
 from offbeat.core.method import Method
 from offbeat.experiments.experiment import Experiment
-from offbeat.experiments.runs import Run, load_run
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.experiments.training.gradient_backends import (
+from offbeat.methods import ADPSGD, METHODS, SGD, AllReduceSGD, AsyncSGD
+from offbeat.problems import Digits, Split, Supervised
+from offbeat.runs.run import Run, load_run
+from offbeat.tensors.batch_norm import estimation_batches
+from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.training.gradient_backends import (
     PendingGradient,
     PoolEvaluator,
     SerialEvaluator,
 )
-from offbeat.experiments.training.vmap import VmapEvaluator
-from offbeat.methods import ADPSGD, METHODS, SGD, AllReduceSGD, AsyncSGD
-from offbeat.problems import Digits, Split, Supervised
-from offbeat.tensors.batch_norm import estimation_batches
+from offbeat.training.vmap import VmapEvaluator
 from tests.support.runtime import distribute
 
 CLASSES = 3

@@ -12,9 +12,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from offbeat import fuse_conv
-from offbeat.experiments.training.side_effects import gradient_leaves
 from offbeat.tensors import conv_pool
 from offbeat.tensors.fused_model import defer, deferrable, worth_deferring
+from offbeat.training.side_effects import gradient_leaves
 from tests.support import habits
 
 pytest.importorskip("offbeat.tensors._conv_pool")
@@ -231,8 +231,8 @@ def test_every_backend_repeats_bitwise_and_agrees_with_plain_pytorch(seeds, monk
         problem = random_problem(seed)
         run = habits.simulate(problem)
         with monkeypatch.context() as patch:  # Unlike the first run, this one traces `vmap`.
-            patch.setattr("offbeat.experiments.training.vmap.RECURRING", 1)
-            patch.setattr("offbeat.experiments.training.vmap.TRACE_COST", 1)
+            patch.setattr("offbeat.training.vmap.RECURRING", 1)
+            patch.setattr("offbeat.training.vmap.TRACE_COST", 1)
             again = habits.simulate(problem)
         assert torch.equal(run.vector, again.vector), seed
         assert (run.metrics[-1].loss, run.notes) == (again.metrics[-1].loss, again.notes), seed

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from torch import nn
 
 from offbeat.encoding import decode, encode
+from offbeat.engine.node_state import OptimizerState
 from offbeat.methods import SGD
 from offbeat.optim import LAMB
-from offbeat.runtime.engine.node_state import OptimizerState
 from offbeat.tensors import flat_optimizer
 from offbeat.tensors.flat_optimizer import ParameterOptimizer
 from offbeat.tensors.parameters import Layout, PiecewiseVector

@@ -14,7 +14,7 @@ from torch import nn
 import offbeat
 from offbeat import methods, models, problems
 from offbeat.compression import Half
-from offbeat.experiments.building import default_parts
+from offbeat.simulator.building import default_parts
 
 REQUIRED = {
     "Budget": {"samples": 1},

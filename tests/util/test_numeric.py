@@ -12,9 +12,9 @@ import torch
 import offbeat
 from offbeat import Budget, analysis, cluster, compression, hogwild, methods, problems, topology
 from offbeat.cli import main
-from offbeat.experiments.building import default_parts
 from offbeat.methods import AllReduceSGD, LocalSGD, staleness
 from offbeat.schedule import Constant, Cosine, Polynomial, Steps
+from offbeat.simulator.building import default_parts
 
 SMALL = {
     "problem": problems.LeastSquares(dimension=4, samples=64, batch_size=4),

@@ -134,7 +134,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
     inspects = re.compile(r"co_name|f_locals|__code__|_getframe|currentframe|walk_stack|f_back")
     assert {name for name, text in sources.items() if inspects.search(text)} == {
         "util/callers.py",  # Matches modules, and finds the user's line.
-        "distributed/collective_calls.py",  # Names a call in messages.
+        "real/loop/collective_calls.py",  # Names a call in messages.
         "experiments/identity/digest.py",
         "experiments/identity/definitions.py",
         "experiments/identity/syntax.py",
@@ -142,7 +142,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "experiments/identity/imported_code.py",
         "experiments/identity/sent_variables.py",
         "experiments/identity/tolerant.py",
-        "experiments/simulator/kept_variables.py",
+        "simulator/kept_variables.py",
         "core/messages.py",
-        "experiments/training/proof/reach.py",  # Reads the user's code, and fails if in doubt.
+        "training/proof/reach.py",  # Reads the user's code, and fails if in doubt.
     }

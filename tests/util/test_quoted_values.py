@@ -7,10 +7,10 @@ import torch
 
 import offbeat
 from offbeat.experiments.serialization import to_config
-from offbeat.experiments.training.checkpoint import CheckpointError, require_same
 from offbeat.methods import AsyncSGD, FedAvg
 from offbeat.problems import Objective
 from offbeat.testing import small_experiment
+from offbeat.training.checkpoint import CheckpointError, require_same
 from offbeat.util.arguments import quoted
 
 LONG = list(range(5000))

@@ -5,9 +5,9 @@ import functools
 
 from offbeat import Cluster, Method
 from offbeat.cluster import Lognormal
-from offbeat.experiments.runs import Run
 from offbeat.methods import LocalSGD
 from offbeat.problems import Digits
+from offbeat.runs.run import Run
 from offbeat.testing import simulated, small_experiment
 
 WORKERS = 4

@@ -25,7 +25,7 @@ from benchmarks.common.workloads import RandomData
 from offbeat.core.method import Method, ServerMethod
 from offbeat.core.node import Node
 from offbeat.methods import SGD
-from offbeat.runtime.host.host import Host
+from offbeat.real.host.host import Host
 from offbeat.schedule import Constant
 from offbeat.tensors.parameters import Layout
 

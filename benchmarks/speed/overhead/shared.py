@@ -25,8 +25,8 @@ import offbeat
 from benchmarks.common import ours
 from benchmarks.common.figures import Part
 from benchmarks.common.workloads import Optimizer, RandomData
-from offbeat.experiments.processes.coordination import membership, shared_model
 from offbeat.methods import AllReduceSGD
+from offbeat.real.processes.coordination import membership, shared_model
 
 ADAMW = functools.partial(torch.optim.AdamW, fused=True)
 WORKLOADS = {

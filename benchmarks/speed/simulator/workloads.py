@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from offbeat.cluster import Cluster
 from offbeat.core.method import Method
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.models import lenet5
 from offbeat.problems import CIFAR100, Digits, Split, Supervised
 from offbeat.problems.images import crop_and_flip
+from offbeat.simulator.simulation import Simulation
 
 SGD = functools.partial(torch.optim.SGD, lr=0.01)
 SYMBOLS, LENGTH, WIDTH = 65, 32, 64

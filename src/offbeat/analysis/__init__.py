@@ -7,6 +7,8 @@ require gradients. The model and torch's random state are left unchanged.
 
 Batches are weighted by their number of labels, or else by the length of their first dimension.
 With time-major batches and float targets, pass batches of equal size, or analyze a run.
+
+Start with `objective.py`.
 """
 
 from .ball import BallSharpness, ball_sharpness

@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
-from ..experiments.runs import Run
 from ..experiments.saved import experiment_for_model
-from ..experiments.training.determinism import seeded
 from ..problems import CSV, Samples, Split, Supervised
 from ..problems.evaluation import evaluate_model
 from ..problems.tasks.tabular import in_target_units
+from ..runs.run import Run
+from ..training.determinism import seeded
 from .runs import final_loss_state, final_model
 
 

@@ -25,8 +25,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from ..experiments.simulator.isolation import outside_callers_modes
-from ..experiments.training.determinism import fork_generators
 from ..problems.batch import Batch, call_model, to_device
 from ..problems.means import (
     CHECKED_BATCHES,
@@ -37,7 +35,9 @@ from ..problems.means import (
     combine,
 )
 from ..problems.supervised import Penalty
+from ..simulator.isolation import outside_callers_modes
 from ..tensors.parameters import with_own_storage
+from ..training.determinism import fork_generators
 from ..util.arguments import require_at_least
 from ..util.devices import is_out_of_memory
 from ..util.patches import replace

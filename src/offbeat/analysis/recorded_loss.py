@@ -8,15 +8,15 @@ from functools import partial
 import torch
 from torch import nn
 
-from ..experiments.runs import Run
 from ..experiments.saved import experiment_for_model, has_given_problem
-from ..experiments.simulator.other_releases import differing_loss
-from ..experiments.training.evaluation import training_sample
 from ..problems.evaluation import main_metrics, split_metrics
 from ..problems.problem import Problem
 from ..problems.samples import Samples, Split
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import penalty_of
+from ..runs.run import Run
+from ..simulator.other_releases import differing_loss
+from ..training.evaluation import training_sample
 from .objective import AnalysisWarning, accelerators_of, seeded_generators
 
 TOLERANCE = 1e-3

@@ -1,4 +1,7 @@
-"""Describe real machines as a `Cluster`, by measuring them or from a saved run."""
+"""Describe real machines as a `Cluster`, by measuring them or from a saved run.
+
+Start with `job.py`.
+"""
 
 from .result import Calibration
 from .saved_run import fit_run

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, distributed
 from torch.distributed import PrefixStore
 
-from ..runtime.rendezvous.endpoints import loopback_ip
-from ..runtime.rendezvous.torchrun import Rank
+from ..real.rendezvous.endpoints import loopback_ip
+from ..real.rendezvous.torchrun import Rank
 from ..system.nccl import nccl_backend
 from ..util.errors import RunError
 from ..util.torch_private import gloo_options

@@ -25,13 +25,13 @@ from torch.distributed import FileStore
 from ..cluster import Cluster
 from ..compression import Compressor
 from ..experiments.experiment import Experiment
-from ..experiments.processes.spawning.pickling import SharedExperiment
-from ..experiments.training.experiment_setup import ExperimentSetup
-from ..runtime.host.devices import own_device, set_current_device
-from ..runtime.rendezvous import torchrun
-from ..runtime.rendezvous.launchers import local_rank
+from ..real.host.devices import own_device, set_current_device
+from ..real.processes.spawning.pickling import SharedExperiment
+from ..real.rendezvous import torchrun
+from ..real.rendezvous.launchers import local_rank
 from ..system.allocator import keep_freed_memory
 from ..system.forks import exit_immediately, remove_process_files, start_fork_server
+from ..training.experiment_setup import ExperimentSetup
 from ..util.errors import RunError, user_code_location
 from ..util.labels import label
 from .fitting import fit_compute, fit_network, model_settings

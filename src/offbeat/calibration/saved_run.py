@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..core.trace import DELIVERED
-from ..experiments.runs import Run
+from ..runs.run import Run
 from .fitting import fit_compute, model_settings
 from .result import Calibration
 

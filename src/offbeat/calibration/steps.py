@@ -13,11 +13,11 @@ import torch
 
 from ..compression import Compressor
 from ..core.suspensions import GradientRequest
-from ..experiments.training.experiment_setup import ExperimentSetup
 from ..problems import call_model
 from ..problems.supervised import penalty_of
 from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import mix
+from ..training.experiment_setup import ExperimentSetup
 from .group import Group, clock
 
 WARM_UP_STEPS = 2

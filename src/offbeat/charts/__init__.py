@@ -1,1 +1,4 @@
-"""Charts and tables as data, and their renderers: Matplotlib, Plotly, LaTeX and HTML."""
+"""Charts and tables as data, and their renderers: Matplotlib, Plotly, LaTeX and HTML.
+
+Start with `model.py`.
+"""

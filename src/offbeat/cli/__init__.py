@@ -1,4 +1,7 @@
-"""The command line."""
+"""The command line.
+
+Start with `main.py`.
+"""
 
 from .main import main
 

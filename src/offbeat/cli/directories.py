@@ -9,7 +9,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from ..experiments import locks
+from ..runs import locks
 from ..system.shell import quote
 from ..util.files import check_writable, content_names
 from .errors import UsageError, one_line, usage_errors

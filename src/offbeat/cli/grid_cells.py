@@ -15,7 +15,6 @@ from jsonargparse import ArgumentParser
 from torch.utils.data import Subset, TensorDataset
 
 from ..experiments.budget_rule import say_rule_of_files
-from ..experiments.building import default_parts
 from ..experiments.config import DEFAULTS, build, resolve
 from ..experiments.experiment import Experiment
 from ..experiments.overrides import full_name_hint
@@ -25,8 +24,9 @@ from ..grid.cell_names import cell_name
 from ..methods import METHODS
 from ..methods.names import with_class_names
 from ..problems import Problem, Split, Supervised
+from ..results.sweeps.row import SEED
+from ..simulator.building import default_parts
 from ..sweep.cells import Cell, check_cells, check_swept_values
-from ..sweep.results import SEED
 from ..util.call_syntax import call_to_config, did_you_mean, is_call, setting_name
 from ..util.credentials import hide_credentials, hide_named
 from .errors import UsageError

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..experiments.runs import Run
+from ..runs.run import Run
 from ..system import slurm
 from ..util.files import write_text
 from .directories import is_empty

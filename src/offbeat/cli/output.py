@@ -11,10 +11,10 @@ from rich.markup import escape
 from ..core.method import Method
 from ..experiments.description import has_staleness
 from ..experiments.metrics import PENALTY
-from ..experiments.notes import Unrepeatable
-from ..experiments.outcome import stop_text
-from ..experiments.runs import Run
-from ..experiments.setting_text import gradient_text, problem_name
+from ..runs.notes import Unrepeatable
+from ..runs.outcome import stop_text
+from ..runs.run import Run
+from ..runs.setting_text import gradient_text, problem_name
 from .main import drop_output
 
 MODE_LABELS = {

@@ -1,4 +1,7 @@
-"""Cluster descriptions: worker speeds, network links and faults, as plain data."""
+"""Cluster descriptions: worker speeds, network links and faults, as plain data.
+
+Start with `description.py`.
+"""
 
 from __future__ import annotations
 

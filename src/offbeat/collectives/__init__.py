@@ -1,4 +1,7 @@
-"""Collectives built on point-to-point messages, so that they work in every runtime."""
+"""Collectives built on point-to-point messages, so that they work in every runtime.
+
+Start with `ring.py`.
+"""
 
 from __future__ import annotations
 

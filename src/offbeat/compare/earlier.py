@@ -12,26 +12,26 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ..experiments.config_diff import is_within, settings
-from ..experiments.curves import OTHER_CODE
 from ..experiments.description import config_name
 from ..experiments.experiment import Experiment
 from ..experiments.identity.input_record import edits_since, part_change
 from ..experiments.identity.other_machines import processor
 from ..experiments.identity.variable_record import variable_change, variable_checksums
-from ..experiments.naming import LR_SETTING
 from ..experiments.parsing.assignments import create_from_settings
-from ..experiments.runs import Run, load_run
 from ..experiments.serialization import to_config
 from ..grid.cell_names import final_folder, final_seeds
 from ..grid.manifest import config_changes
+from ..results.ranking.results import Comparison
+from ..results.reading.compare_runs import compare_runs
+from ..results.rows.provenance import Values
+from ..results.rows.settings import Candidate, has_setting, replace_nested
+from ..runs.curves import OTHER_CODE
+from ..runs.naming import LR_SETTING
+from ..runs.run import Run, load_run
 from ..textio import yaml12
 from ..util.labels import label
 from ..util.notices import join_names, say
 from ..util.userfile import import_references
-from .ranking.results import Comparison
-from .rows.provenance import Values
-from .rows.settings import Candidate, has_setting, replace_nested
-from .saved import compare_runs
 from .storage.directory import has_comparison, saved_manifest
 from .storage.growth import TUNED_KEY
 

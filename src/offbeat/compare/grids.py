@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..experiments.description import learning_rate
-from ..experiments.training.schedulers import overrides_learning_rate
+from ..results.ranking.results import Tune
+from ..results.rows.settings import Candidate, Space, equal_grids
+from ..training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
-from .ranking.results import Tune
-from .rows.settings import Candidate, Space, equal_grids
 from .storage.directory import GRID_VERSION, grid_version_of, is_starting_grid, saved_manifest
 from .tuning.search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
 

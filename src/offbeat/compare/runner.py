@@ -10,25 +10,25 @@ from dataclasses import replace
 
 from ..experiments.description import learning_rate
 from ..experiments.experiment import Experiment
-from ..experiments.runs import Run
 from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
+from ..results.ranking.results import Comparison, Entry, Trial, common_seconds
+from ..results.rows.build_provenance import with_record
+from ..results.rows.entries import rate_had_no_effect
+from ..results.rows.provenance import Request
+from ..results.rows.settings import (
+    Settings,
+    search_spaces,
+    settings_as_text,
+)
+from ..results.rows.target import Target
+from ..runs.run import Run
 from ..system.shell import path_literal
 from ..util.errors import Failure
 from ..util.notices import for_caller, say
 from ..util.progress import Counter, count_runs
 from .grids import Grids
-from .ranking.results import Comparison, Entry, Trial, common_seconds
-from .rows.build_provenance import with_record
-from .rows.entries import rate_had_no_effect
-from .rows.provenance import Request
-from .rows.settings import (
-    Settings,
-    search_spaces,
-    settings_as_text,
-)
-from .rows.target import Target
 from .storage.directory import (
     open_comparison_directory,
 )

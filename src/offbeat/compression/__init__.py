@@ -2,6 +2,8 @@
 
 Compressors are stateless and can be constructed, compared, printed and tested without a runtime. A
 compressed vector is a message, so its transfer time depends on the compressed size.
+
+Start with `compressor.py`.
 """
 
 from __future__ import annotations

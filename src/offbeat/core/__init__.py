@@ -1,1 +1,4 @@
-"""The interface that methods are written against: nodes, messages and the trace."""
+"""The interface that methods are written against: nodes, messages and the trace.
+
+Start with `method.py`.
+"""

@@ -7,6 +7,8 @@ stored in the metadata as JSON, where the first key of an object gives its type:
 
 Decoding imports only offbeat's own modules, and calls nothing named by the data. Dataclasses, enums
 and named tuples are looked up in imported modules, and restored without calling their constructors.
+
+Start with `write.py`.
 """
 
 from .form import EncodingError as EncodingError

@@ -1,1 +1,4 @@
-"""Experiments: their configuration and results, the simulator, and runs as real processes."""
+"""The settings of an experiment: how they are given, checked, saved and recognized again.
+
+Start with `experiment.py`.
+"""

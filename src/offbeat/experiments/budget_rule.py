@@ -1,4 +1,4 @@
-"""Continue saved work by its own `budget.counts`, and show runs of both rules together."""
+"""Continue saved work by its own `budget.counts`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from ..core.method import Method
 from ..migrations.configs import is_saved
 from ..util.notices import say_once
 from .config_diff import COUNTS_SETTING
-from .description import _builtin
 from .experiment import Experiment, finishes_gradients
-from .outcome import History
 from .parsing.config_file import Config
 
 
@@ -77,25 +75,6 @@ def say_inherited_rule(experiments: Iterable[Experiment], given: Mapping[str, An
         begun = (each for each in experiments if each.budget.counts == "begun")
         if any(map(_may_depend_on_rule, begun)):
             say_rule_is_kept()
-
-
-def mixed_rule_notes(runs: Sequence[History]) -> list[str]:
-    """Return a note if some runs waited for stale gradients, which the others' rule drops."""
-    begun = [run for run in runs if saved_rule(run.description.config) == "begun"]
-    count = sum(map(depends_on_rule, begun))
-    if not count or len(begun) == sum(not run.description.is_script for run in runs):
-        return []
-    return [
-        f"budget.counts is begun in {count} of the asynchronous runs, so the slowest workers' last "
-        "gradients can make their final values worse than those of the other runs"
-    ]
-
-
-def depends_on_rule(run: History) -> bool:
-    """Return whether the other rule could have changed a run. It may for a user's own method."""
-    method = _builtin(run.description.config["method"])
-    must_finish = method is not None and finishes_gradients(method)
-    return run.stop == "samples" and run.description.workers > 1 and not must_finish
 
 
 def _may_depend_on_rule(experiment: Experiment) -> bool:

@@ -1,4 +1,7 @@
-"""Execute the many runs of a comparison, sweep or study. Each of these runs is called a cell."""
+"""Execute the many runs of a comparison, sweep or study. Each of these runs is called a cell.
+
+Start with `executor.py`.
+"""
 
 from .backends import BackendError, Ray
 from .ray_cluster import connected

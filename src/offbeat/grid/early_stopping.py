@@ -20,8 +20,8 @@ from typing import Any
 
 from ..experiments.config_diff import files_of, without_folders
 from ..experiments.experiment import Experiment
-from ..experiments.runs import Metrics
 from ..experiments.serialization import to_config
+from ..runs.run import Metrics
 from ..util.errors import Failure, failure_of
 from ..util.labels import optimizer_class
 from ..util.version import __version__

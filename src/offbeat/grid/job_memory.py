@@ -22,16 +22,16 @@ import torch
 
 from ..experiments.experiment import Experiment
 from ..experiments.identity.reachable import keeping_generators
-from ..experiments.simulator import footprint
-from ..experiments.training.optimizers import make_optimizer
 from ..problems import Problem
 from ..problems.seeding import GlobalRandomState
 from ..replicas.grouping import hashable
+from ..simulator import footprint
 from ..system.capacity import memory_available, memory_used
 from ..system.forks import worker_bytes
 from ..system.pickling import clone
 from ..system.slurm import allocated_memory
 from ..tensors.parameters import Layout, trained_parameters
+from ..training.optimizers import make_optimizer
 from ..util.devices import using_threads
 from ..util.notices import say
 from .tasks import Batch

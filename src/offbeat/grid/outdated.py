@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from ..experiments.run_files import run_directories
+from ..runs.files import run_directories
 from ..util.earlier import keep_earlier
 from ..util.files import is_read_only
 from ..util.notices import say

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ..experiments.run_files import versions
+from ..runs.files import versions
 from ..system.process_state import apply_torch_settings, torch_settings
 from ..util.user_code import is_user_file
 from .backends import BackendError

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ..experiments.earlier_runs import move_run_in, read_record
-from ..experiments.run_files import RUN_FILES
-from ..experiments.simulator.other_releases import failed_under_other_release
+from ..runs.earlier_runs import move_run_in, read_record
+from ..runs.files import RUN_FILES
+from ..simulator.other_releases import failed_under_other_release
 from ..util.earlier import keep_earlier
 from ..util.files import PARTIAL_PREFIX, content_names, move
 from ..util.replacing import keeping_run
@@ -20,6 +20,8 @@ from ..util.version import __version__
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
 RELEASE_KEY = "release"
 """Under this key, a result without a run has the version of offbeat that wrote it."""
+REPLACING_FILE = "replacing.txt"
+"""It exists while a directory may mix the final runs of two selections."""
 CHECKPOINTS_PREFIX = ".checkpoints-"
 """The prefix of the folders that hold the checkpoints of unfinished cells."""
 

@@ -7,6 +7,8 @@ Numba instead of using PyTorch. PyTorch models are trained by `offbeat.methods.H
 As in the paper, a problem is a hypergraph. An edge is one term of the objective, such as a sample,
 and its vertices are the coordinates of the parameters x, or blocks of them, that the term uses.
 `train` runs real threads on a problem, and `simulate` runs any number of workers in virtual time.
+
+Start with `training.py`.
 """
 
 from .completion import MatrixCompletion

@@ -16,14 +16,14 @@ from ..charts.model import Table
 from ..charts.numbers import percentage, with_one_precision
 from ..cluster import Cluster
 from ..core.node import Node
-from ..experiments.curves import extra_metric_names, main_metric
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment
-from ..experiments.progress import with_progress
-from ..experiments.simulator.isolation import outside_callers_modes
-from ..experiments.simulator.simulation import Simulation
-from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import Hogwild
 from ..problems import Problem
+from ..runs.curves import extra_metric_names, main_metric
+from ..runs.progress import with_progress
+from ..simulator.isolation import outside_callers_modes
+from ..simulator.simulation import Simulation
+from ..training.experiment_setup import ExperimentSetup
 from ..util.numeric import as_integers
 from .write_counter import WriteCounter
 

@@ -15,9 +15,9 @@ import torch
 from accelerate.data_loader import BatchSamplerShard
 from accelerate.utils import gather_object, synchronize_rng_states
 
-from ..distributed.sharing.batches import BatchLoop
-from ..distributed.sharing.loading import Prefetcher, Shards
-from ..distributed.sharing.loop import LoopIterator
+from ..real.loop.sharing.batches import BatchLoop
+from ..real.loop.sharing.loading import Prefetcher, Shards
+from ..real.loop.sharing.loop import LoopIterator
 from ..util.patches import replace
 
 _ALTERNATIVE_ADVICE = "run the plain Trainer with offbeat launch --balance-batches"

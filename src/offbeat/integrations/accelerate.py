@@ -11,9 +11,9 @@ import torch
 from torch import nn
 
 from ..core.method import Method
-from ..distributed import DistributedOptimizer
-from ..distributed import distribute as distribute_optimizer
-from ..distributed.sharing.loop import current_loop
+from ..real.loop import DistributedOptimizer
+from ..real.loop import distribute as distribute_optimizer
+from ..real.loop.sharing.loop import current_loop
 from ..util.files import move
 from ..util.patches import replace
 from ..util.private_names import Library

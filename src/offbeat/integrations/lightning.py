@@ -19,9 +19,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..core.method import Method
-from ..distributed import DistributedOptimizer, distribute
 from ..methods import METHODS as METHODS  # LightningCLI knows imported classes by short names.
-from ..runtime.rendezvous.launchers import temporary_variables
+from ..real.loop import DistributedOptimizer, distribute
+from ..real.rendezvous.launchers import temporary_variables
 from ..util.arguments import require_instance
 from ..util.patches import replace
 from ..util.private_names import Library

@@ -14,9 +14,9 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from ..core.method import Method
-from ..distributed import DistributedOptimizer
-from ..distributed.sharing.job import require_shareable
-from ..runtime.rendezvous.rendezvous import Rendezvous
+from ..real.loop import DistributedOptimizer
+from ..real.loop.sharing.job import require_shareable
+from ..real.rendezvous.rendezvous import Rendezvous
 from ..util.arguments import require_instance
 from ..util.notices import say
 from ..util.patches import Patch, replace

@@ -4,6 +4,8 @@ A method is imported when it is first used. Using `METHODS` imports all of them.
 
 Each method defines `step`, which a worker runs repeatedly, and `serve` if it has servers.
 `core/method.py` explains the class variables that they declare, such as `serial` and `ledger`.
+
+Start with `async_sgd.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Small PyTorch models used by the built-in problems."""
+"""Small PyTorch models used by the built-in problems.
+
+Start with `images.py`.
+"""
 
 from offbeat.models.images import IMAGE_NETWORKS, ImageNetwork, image_network
 from offbeat.models.lenet import course_lenet, lenet5

@@ -7,6 +7,8 @@ In your own loop, use PyTorch's schedulers, such as a `LinearLR` warm-up and `Po
 with `SequentialLR`. The schedules in `offbeat.schedule`, which count samples, also work:
 
     LambdaLR(optimizer, lambda step: XuSchedule(decay=1e-4).factor(step * batch_size))
+
+Start with `lars.py`.
 """
 
 from .averaging import polyak as polyak

@@ -1,4 +1,7 @@
-"""Predict which method trains a model of a given size fastest on a given cluster."""
+"""Predict which method trains a model of a given size fastest on a given cluster.
+
+Start with `planner.py`.
+"""
 
 from .hugging_face import model_settings
 from .loss import LossEstimate

@@ -22,13 +22,13 @@ from ..core.method import Method
 from ..core.node import Node
 from ..core.suspensions import GradientRequest
 from ..experiments.experiment import Budget, Experiment
-from ..experiments.simulator.gradients import Gradients
-from ..experiments.simulator.simulation import Simulation
-from ..experiments.training.experiment_setup import ExperimentSetup
-from ..experiments.training.gradient_backends import PendingGradient
 from ..problems.problem import Data, Problem, Split
+from ..simulator.gradients import Gradients
+from ..simulator.simulation import Simulation
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..tensors.parameters import Dense, as_flat_tensor
+from ..training.experiment_setup import ExperimentSetup
+from ..training.gradient_backends import PendingGradient
 from ..util.errors import RunError
 
 _LR = 1e-3

@@ -21,14 +21,14 @@ from torch import Tensor
 from ..cluster import Cluster
 from ..compression import Half
 from ..core.node import Node
+from ..engine.tasks import Task
 from ..experiments.experiment import OptimizerClass
-from ..experiments.training.optimizers import make_optimizer
 from ..methods import DPSGD, DiLoCo, StreamingDiLoCo
 from ..methods.capabilities import can_offload, runs_in_script
 from ..methods.outer_compression import OuterCompression
-from ..runtime.engine.tasks import Task
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..tensors.parameters import Layout
+from ..training.optimizers import make_optimizer
 from .clusters import parameter_count
 from .cycles import cycle_of, fewest_workers, merge_local_steps
 from .deployment import Deployment, compresses, model_dtype

@@ -25,7 +25,6 @@ from ..cluster.speeds import worker_seconds
 from ..cluster.units import parse_bytes, parse_count, parse_seconds
 from ..collectives.bucketed import gradient_bucket_size
 from ..compare import HALF_DECADES
-from ..compare.rows.target import Target
 from ..core.method import Method
 from ..experiments.config import load_cluster
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
@@ -42,6 +41,7 @@ from ..methods import (
 from ..methods.capabilities import EQUAL_PERIOD_METHODS, is_one_of
 from ..methods.elastic import min_workers_of, supports_min_workers
 from ..problems import IID, Partition, Problem
+from ..results.rows.target import Target
 from ..schedule import Constant, Schedule
 from ..system.parallel import parallel_map
 from ..util.arguments import require_at_least, require_instance

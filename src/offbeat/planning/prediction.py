@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from ..cluster import Cluster
 from ..core.method import Method
 from ..core.suspensions import GradientRequest
-from ..runtime.engine.clock import SECOND
-from ..runtime.engine.tasks import Task
+from ..engine.clock import SECOND
+from ..engine.tasks import Task
 from ..util.errors import RunError
 from .clusters import last_fault_seconds, parameter_count
 from .cycles import cycle_of, merge_local_steps

@@ -20,11 +20,11 @@ from ..collectives import ALGORITHMS
 from ..compression import E3M0, Compressor, Half, Identity
 from ..compression.timed import compressed_bytes
 from ..core.method import Method
-from ..experiments.simulator.network import network_of
-from ..experiments.simulator.timing.sizes import transformer_shapes
+from ..engine.clock import SECOND
 from ..methods import StreamingDiLoCo
 from ..methods.elastic import min_workers_of
-from ..runtime.engine.clock import SECOND
+from ..simulator.network import network_of
+from ..simulator.timing.sizes import transformer_shapes
 from .clusters import parameter_count
 from .deployment import deploy, model_dtype
 from .links import longest_latency

@@ -1,4 +1,7 @@
-"""Training problems: a model, its data, a loss and evaluation metrics."""
+"""Training problems: a model, its data, a loss and evaluation metrics.
+
+Start with `problem.py`.
+"""
 
 from offbeat.problems.batch import call_model
 from offbeat.problems.cifar import CIFAR10, CIFAR100

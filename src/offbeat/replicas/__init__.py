@@ -1,4 +1,7 @@
-"""Simulate experiments that differ only in optimizer settings as replicas of one simulation."""
+"""Simulate experiments that differ only in optimizer settings as replicas of one simulation.
+
+Start with `grouping.py`.
+"""
 
 from .execute import simulate_group
 from .grouping import group_experiments

@@ -9,11 +9,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from ..experiments.training.evaluation import Evaluation
-from ..experiments.training.experiment_setup import ExperimentSetup
 from ..problems import Problem, Samples, Supervised
 from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
+from ..training.evaluation import Evaluation
+from ..training.experiment_setup import ExperimentSetup
 from .layers import forward
 from .model import BATCH_BYTES, StackedModel
 

@@ -13,13 +13,13 @@ from functools import partial
 from pathlib import Path
 
 from ..core.node import Node
+from ..engine.clock import SECOND
 from ..experiments.experiment import Experiment
-from ..experiments.runs import Metrics, Run
 from ..experiments.serialization import safe_message
-from ..experiments.simulator.checkpoints import with_checkpoints
-from ..experiments.simulator.isolation import outside_callers_modes
-from ..experiments.simulator.simulation import Simulation
-from ..runtime.engine.clock import SECOND
+from ..runs.run import Metrics, Run
+from ..simulator.checkpoints import with_checkpoints
+from ..simulator.isolation import outside_callers_modes
+from ..simulator.simulation import Simulation
 from ..util.errors import user_code_location
 from .grouping import can_share
 from .simulation import ReplicaSimulation, StopRule

@@ -16,13 +16,13 @@ import torch
 from torch import Tensor
 
 from ..core.suspensions import GradientRequest
-from ..experiments.simulator.gradients import Gradients
-from ..experiments.training.batched_terms import noise_of
-from ..experiments.training.experiment_setup import ExperimentSetup
-from ..experiments.training.gradient_backends import Evaluator, PendingGradient
+from ..simulator.gradients import Gradients
 from ..system.cores import available_cores
 from ..tensors.fast_paths import gradients
 from ..tensors.vectors import are_finite
+from ..training.batched_terms import noise_of
+from ..training.experiment_setup import ExperimentSetup
+from ..training.gradient_backends import Evaluator, PendingGradient
 from .model import BATCH_BYTES, StackedModel
 from .stack import Stack
 

@@ -20,13 +20,13 @@ from ..cluster import Cluster
 from ..compression import Compressor
 from ..core.method import Method
 from ..experiments.experiment import Experiment, OptimizerClass
-from ..experiments.simulator.isolation import outside_callers_modes
-from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
 from ..schedule import TorchSchedule
+from ..simulator.isolation import outside_callers_modes
 from ..tensors.parameters import trained_parameters
+from ..training.experiment_setup import ExperimentSetup
 from ..util.devices import using_threads
 from ..util.labels import optimizer_class
 from ..util.plain_classes import identities

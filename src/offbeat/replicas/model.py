@@ -16,15 +16,15 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 from torch.overrides import TorchFunctionMode
 
-from ..experiments.training.batched_terms import FunctionalPenalty
-from ..experiments.training.experiment_setup import ExperimentSetup
-from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
 from ..problems import Problem, Supervised
 from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from ..problems.objective import take_noise_as_input
 from ..problems.supervised import penalty_of
 from ..tensors.batch_norm import drop_running_statistics
+from ..training.batched_terms import FunctionalPenalty
+from ..training.experiment_setup import ExperimentSetup
+from ..training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
 from ..util.torch_private import Convolution, quiet_vmap, tree_leaves
 from .layers import forward, stackable_layers
 

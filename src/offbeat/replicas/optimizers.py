@@ -21,13 +21,13 @@ from torch.optim import SGD, Adam, AdamW
 
 from ..encoding import decode, encode
 from ..experiments.experiment import Experiment
-from ..experiments.training.optimizers import Attributes, make_optimizer
 from ..optim.delayed import Delayed
 from ..tensors.fast_paths import has_unmodified_step, is_user_factory
 from ..tensors.flat_optimizer import OptimizerFactory, ParameterOptimizer
 from ..tensors.mixed_precision import MixedPrecisionOptimizer
 from ..tensors.optimizer_state import OptimizerState
 from ..tensors.parameters import Layout
+from ..training.optimizers import Attributes, make_optimizer
 from ..util.labels import optimizer_class
 from .stack import Stack
 

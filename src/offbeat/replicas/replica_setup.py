@@ -17,7 +17,7 @@ from ..core.method import Holder
 from ..core.node import Node
 from ..experiments.experiment import Experiment
 from ..experiments.metrics import Metrics
-from ..experiments.training.experiment_setup import ExperimentSetup
+from ..training.experiment_setup import ExperimentSetup
 from .evaluation import ReplicaEvaluation
 from .model import StackedModel
 from .optimizers import optimizer_factory

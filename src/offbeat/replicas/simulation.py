@@ -21,25 +21,25 @@ from ..core.method import ModelLost
 from ..core.node import Node
 from ..core.suspensions import GradientRequest, Group
 from ..core.trace import Trace
+from ..engine.clock import SECOND
+from ..engine.in_flight import with_in_flight
 from ..experiments.experiment import Experiment
-from ..experiments.runs import Metrics, Run
-from ..experiments.simulator.checkpoints.schema import declare
-from ..experiments.simulator.evaluation_schedule import next_evaluation
-from ..experiments.simulator.evaluations import repeats_last
-from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation
 from ..experiments.stops import Stop
-from ..experiments.training.divergence import (
+from ..runs.run import Metrics, Run
+from ..simulator.checkpoints.schema import declare
+from ..simulator.evaluation_schedule import next_evaluation
+from ..simulator.evaluations import repeats_last
+from ..simulator.simulation import LARGE_BYTES, Series, Simulation
+from ..tensors.parameters import Dense, as_flat_tensor
+from ..training.divergence import (
     Diverged,
     divergence_error,
     nan_loss_notes,
     require_finite,
 )
-from ..experiments.training.evaluation import Evaluation
-from ..experiments.training.gradient_backends import PendingGradient
-from ..experiments.training.shared_parameters import CommonParameters
-from ..runtime.engine.clock import SECOND
-from ..runtime.engine.in_flight import with_in_flight
-from ..tensors.parameters import Dense, as_flat_tensor
+from ..training.evaluation import Evaluation
+from ..training.gradient_backends import PendingGradient
+from ..training.shared_parameters import CommonParameters
 from ..util.errors import RunError
 from .gradients import ReplicaEvaluator, ReplicaGradients
 from .optimizers import ReplicaOptimizer, load_optimizer, save_optimizer

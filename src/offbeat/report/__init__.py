@@ -1,1 +1,4 @@
-"""Tables, plots, HTML reports and trace exports."""
+"""Tables, plots, HTML reports and trace exports.
+
+Start with `kinds.py`.
+"""

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from ..core.trace import FAULT_KINDS, LOST, TABLES
-from ..experiments.runs import Run
-from ..experiments.setting_text import problem_name
+from ..runs.run import Run
+from ..runs.setting_text import problem_name
 from ..textio.csv_output import write_rows
 from ..util.files import atomic_write
 from .html.progress import node_names

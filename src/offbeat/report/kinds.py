@@ -8,7 +8,7 @@ from typing import Literal
 
 from ..charts.look import Labels, relabel_exhibits
 from ..charts.model import Chart, Exhibits
-from .runs.ranking import Ranking
+from ..results.reading.rankings import Ranking
 from .runs.staleness import staleness_chart
 from .runs.tuning import tuning_chart
 

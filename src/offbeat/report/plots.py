@@ -19,11 +19,11 @@ from ..charts.images import PAGE_WIDTH, save_figure
 from ..charts.palette import VERMILION
 from ..charts.style import paper_style, preferred, set_tick_sizes, text_scale
 from ..compare import Comparison
-from ..experiments.curves import recorded_columns
-from ..experiments.runs import Run
+from ..results.reading.rankings import Ranking, rankings
+from ..runs.curves import recorded_columns
+from ..runs.run import Run
 from ..util.labels import file_name
 from .runs.curves import chart_of, final_exhibits
-from .runs.ranking import Ranking, rankings
 
 COMPUTING, WAITING, TRANSFERRING = "#56A0D3", "#E4E4E4", VERMILION
 MAX_TIMELINE_NODES = 32

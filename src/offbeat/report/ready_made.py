@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from ..charts.model import EXHIBITS_FILE, Exhibits
 from ..grid.cell_names import MANIFEST as SWEEP
+from ..results.reading.sweep_files import is_sweep, load_sweep, swept_settings
 from .runs.curves import FINAL_PREFIX
-from .sweep import is_sweep, load_sweep, swept_settings
 
 
 @runtime_checkable

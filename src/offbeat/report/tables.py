@@ -10,14 +10,14 @@ from rich.table import Table
 
 from ..charts.model import EMPTY_CELL
 from ..compare import Comparison, Entry
-from ..compare.ranking.results import common_seconds
-from ..compare.ranking.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
-from ..compare.rows.entries import printed_names
-from ..compare.rows.failures import failure_notes
-from ..compare.rows.target import METRIC_MODES
 from ..compare.storage.directory import write_csv as write_csv
-from ..experiments.curves import EPOCHS_NOTE
-from ..experiments.naming import LR_SETTING
+from ..results.ranking.results import common_seconds
+from ..results.ranking.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
+from ..results.rows.entries import printed_names
+from ..results.rows.failures import failure_notes
+from ..results.rows.target import METRIC_MODES
+from ..runs.curves import EPOCHS_NOTE
+from ..runs.naming import LR_SETTING
 from ..util.notices import for_caller, join_names
 from .columns import Column, fit_tables
 

@@ -3,6 +3,8 @@
 A study has parts, and each part is a grid. A point has one value for each axis of the grid, and a
 cell is the run of one point with one seed. Arms are the named variants that a part compares. A
 measure is a number computed from a run, and a claim compares measures between points.
+
+Start with `schema.py`.
 """
 
 from .adapting.cost import estimate_cost

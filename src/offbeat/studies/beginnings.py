@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ..experiments.simulator.kept_variables import keeping_variables
-from ..experiments.simulator.probe import changed_beginning, probe
-from ..experiments.simulator.probe_record import shares_probe
+from ..simulator.kept_variables import keeping_variables
+from ..simulator.probe import changed_beginning, probe
+from ..simulator.probe_record import shares_probe
 from ..util.files import write_text
 from .cells import Cell, digest
 from .runners import runner_named

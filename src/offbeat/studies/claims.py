@@ -16,9 +16,9 @@ from enum import StrEnum
 import numpy as np
 from scipy import stats
 
-from ..compare.ranking.effects import MIN_SEEDS, Effect, Values, estimate
-from ..experiments.curves import OFF_TARGET, UNUSED_WORK
-from ..experiments.outcome import MISSED_TARGET
+from ..results.ranking.effects import MIN_SEEDS, Effect, Values, estimate
+from ..runs.curves import OFF_TARGET, UNUSED_WORK
+from ..runs.outcome import MISSED_TARGET
 from .formatting import finite_mean, format_difference, number, summarize
 from .grid import axis_of, describe_point, select, short_name, varying
 from .grid_error import AT_THESE_RATES, GridError, grid_error

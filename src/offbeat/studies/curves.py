@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from ..experiments.directions import is_maximized
-from ..experiments.reaching import HOLD_EVALUATIONS, time_to_target
+from ..runs.directions import is_maximized
+from ..runs.reaching import HOLD_EVALUATIONS, time_to_target
 from .runners.base import Record
 from .schema import unknown
 

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 
 from ..charts.model import Exhibits, Table
-from ..compare.ranking.effects import MIN_SEEDS, Values, estimate
-from ..experiments.simulator.isolation import outside_callers_modes
 from ..grid.executor import Execution
+from ..results.ranking.effects import MIN_SEEDS, Values, estimate
+from ..simulator.isolation import outside_callers_modes
 from ..util.progress import count_runs
 from .adapting.parts import with_parts
 from .budget_rule import rule_of

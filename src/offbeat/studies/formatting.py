@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..charts.summary import Summary
-from ..experiments.outcome import summarize_labels
+from ..runs.outcome import summarize_labels
 from ..util.call_syntax import call_to_config, is_call
 from ..util.credentials import hide_credentials
 from ..util.labels import label

@@ -20,12 +20,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..experiments.curves import OFF_TARGET, UNUSED_WORK
-from ..experiments.directions import is_maximized
 from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import inputs_of
-from ..experiments.outcome import MISSED_TARGET
-from ..experiments.runs import Run, load_run
+from ..runs.curves import OFF_TARGET, UNUSED_WORK
+from ..runs.directions import is_maximized
+from ..runs.outcome import MISSED_TARGET
+from ..runs.run import Run, load_run
 from ..util.userfile import import_path, is_reference
 from .cells import Cell, resolve_user_files
 from .curves import CURVE_FUNCTIONS, FIT_SCORES, after_failure, column, cost_to_finish

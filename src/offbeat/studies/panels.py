@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ..charts.model import Chart, Mark, Panel, Series
-from ..experiments.outcome import summarize_labels
+from ..runs.outcome import summarize_labels
 from ..textio.tables import read_table
 from .curves import column
 from .formatting import finite_mean, setup_caption

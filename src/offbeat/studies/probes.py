@@ -23,7 +23,7 @@ from ..analysis.runs import (
     seeded_batches,
     sharpness,
 )
-from ..experiments.runs import Run
+from ..runs.run import Run
 from ..topology import noise
 from ..topology.spectra import contraction
 

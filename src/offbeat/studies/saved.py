@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from ..experiments.run_files import versions
 from ..grid.search import Score
 from ..migrations.studies import STUDY_RESULTS
+from ..runs.files import versions
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text
 from ..util.files import write_text

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ..experiments.naming import LR_SETTING
 from ..grid import search as tuner
 from ..grid.search import FIRST_TUNING_SEED, Range, Score, are_numbers
+from ..runs.naming import LR_SETTING
 from ..util.arguments import quoted
 from .cells import Planner, mapping_in
 from .grid import allowed_values, points

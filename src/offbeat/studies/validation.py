@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
-from ..experiments.simulator.isolation import outside_callers_modes
 from ..grid.search import FIRST_TUNING_SEED
+from ..simulator.isolation import outside_callers_modes
 from ..util.userfile import unload_edited_modules
 from .cells import Cell, Planner, canonical_name
 from .claims import comparisons

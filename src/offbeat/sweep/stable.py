@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..experiments.experiment import Experiment
+from ..results.sweeps.row import SEED, Row, swept_values
 from ..util.errors import Failure, failure_of
-from .results import SEED, Row, swept_values
 
 ACCURACY_MARGIN = 0.1
 """Default margin by which a stable run must exceed chance accuracy."""

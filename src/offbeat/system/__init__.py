@@ -1,1 +1,4 @@
-"""Operating system services: cores, processes, signals and memory."""
+"""Operating system services: cores, processes, signals and memory.
+
+Start with `workers.py`.
+"""

@@ -1,1 +1,4 @@
-"""Flat parameter vectors, and the optimizers and kernels that update them."""
+"""Flat parameter vectors, and the optimizers and kernels that update them.
+
+Start with `parameters.py`.
+"""

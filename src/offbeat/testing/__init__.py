@@ -5,6 +5,8 @@
 
 Each check simulates small experiments and raises an AssertionError that describes the violation.
 `check_ledger` verifies a conservation invariant after every event.
+
+Start with `checks.py`.
 """
 
 from ..core.invariants import Ledger as Ledger

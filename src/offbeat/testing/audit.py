@@ -14,7 +14,7 @@ from ..core.invariants import Ledger
 from ..core.method import Method
 from ..core.node import Node
 from ..experiments.experiment import Experiment
-from ..experiments.simulator.simulation import Simulation
+from ..simulator.simulation import Simulation
 from .experiments import Quadratic, small_experiment
 
 

@@ -15,12 +15,12 @@ from ..core.messages import codec_of
 from ..core.method import Method
 from ..core.trace import LOST
 from ..experiments.experiment import Budget, Experiment
-from ..experiments.simulator.isolation import outside_callers_modes
-from ..experiments.simulator.simulation import Simulation
 from ..methods import SGD, ChocoSGD, SparseAsyncSGD
 from ..methods.elastic import min_workers_of
 from ..problems import Digits
 from ..schedule import Cosine
+from ..simulator.isolation import outside_callers_modes
+from ..simulator.simulation import Simulation
 from .audit import check_ledger
 from .experiments import Quadratic, fingerprint, simulated, small_experiment
 from .replicas import check_replicas

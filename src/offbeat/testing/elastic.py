@@ -21,11 +21,11 @@ from ..cluster import Cluster, Fault, Outage
 from ..collectives.algorithm import Tag
 from ..core.node import Collective, Node
 from ..core.suspensions import Group, PeerLost
+from ..engine.clock import nanoseconds
+from ..engine.tasks import Task
 from ..experiments.experiment import Experiment
-from ..experiments.simulator.simulation import Simulation
 from ..methods.elastic import ElasticMethod
-from ..runtime.engine.clock import nanoseconds
-from ..runtime.engine.tasks import Task
+from ..simulator.simulation import Simulation
 from ..tensors.parameters import Dense, as_flat_tensor
 from .audit import random_cluster
 from .experiments import small_experiment

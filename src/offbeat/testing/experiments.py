@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from ..cluster import Cluster
 from ..core.method import Method
 from ..experiments.experiment import Budget, Experiment
-from ..experiments.runs import Run
-from ..experiments.simulator.simulation import Simulation
 from ..problems import LeastSquares
+from ..runs.run import Run
+from ..simulator.simulation import Simulation
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ..core.method import Method
-from ..distributed import distribute
+from ..real.loop import distribute
 from .jobs import ERROR, JOB_METHODS, TRAINED_MESSAGE, backend_for
 
 EPOCHS, STEPS = 2, 12

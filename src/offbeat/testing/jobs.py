@@ -47,7 +47,7 @@ def check_job(method: str, device_type: str, ranks: int, *, launches: bool, limi
     Raises:
         AssertionError: With the problem in its first line, followed by the job's output.
     """
-    torchrun = ["offbeat.runtime.rendezvous.local_launcher"]
+    torchrun = ["offbeat.real.rendezvous.local_launcher"]
     launcher = ["offbeat", "launch", "--method", method] if launches else torchrun
     command = [sys.executable, "-m", *launcher, f"--nproc-per-node={ranks}", "--nnodes=1"]
     command += ["-m", f"{__package__}.job_script"]

@@ -20,12 +20,12 @@ from types import FrameType
 import torch
 from torch import Tensor
 
+from ..engine.causes import Kind
+from ..engine.recording.journal import read_journal
 from ..experiments.experiment import Experiment
-from ..experiments.processes.coordination.processes import run_processes
-from ..experiments.runs import Run
-from ..experiments.training.replay import replay_run
-from ..runtime.engine.causes import Kind
-from ..runtime.recording.journal import read_journal
+from ..real.processes.coordination.processes import run_processes
+from ..runs.run import Run
+from ..training.replay import replay_run
 from ..util.errors import RunError
 
 DEADLINE_SECONDS = 120.0

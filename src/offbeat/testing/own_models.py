@@ -14,9 +14,9 @@ from torch.utils.data import TensorDataset
 from ..api import simulate
 from ..cluster import Cluster, Constant
 from ..experiments.experiment import Budget
-from ..experiments.runs import Run
 from ..methods import AllReduceSGD
 from ..problems import Supervised
+from ..runs.run import Run
 
 BATCH_SIZE = 32
 TOLERANCE = 0.05

@@ -16,11 +16,11 @@ import torch
 from ..core.method import Method
 from ..core.trace import TABLES
 from ..experiments.experiment import Experiment, OptimizerClass
-from ..experiments.runs import Run
-from ..experiments.simulator.simulation import Simulation
 from ..replicas.grouping import method_supports_replicas, optimizer_supports_replicas
 from ..replicas.simulation import ReplicaSimulation
+from ..runs.run import Run
 from ..schedule import Cosine
+from ..simulator.simulation import Simulation
 from ..util.labels import optimizer_class
 from .experiments import Quadratic, small_experiment
 

@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 
 from ..cluster import Cluster, Exponential, Fault
 from ..core.method import Method
-from ..experiments.runs import Run
-from ..experiments.simulator.checkpoints import Checkpointing
-from ..experiments.simulator.checkpoints.history import History
-from ..experiments.simulator.simulation import Simulation
-from ..experiments.training.checkpoint import Checkpoint
-from ..runtime.engine.clock import SECOND
-from ..runtime.engine.node_state import read_state
+from ..engine.clock import SECOND
+from ..engine.node_state import read_state
+from ..runs.run import Run
+from ..simulator.checkpoints import Checkpointing
+from ..simulator.checkpoints.history import History
+from ..simulator.simulation import Simulation
+from ..training.checkpoint import Checkpoint
 from .experiments import fingerprint, small_experiment
 
 S = TypeVar("S", bound=Simulation)

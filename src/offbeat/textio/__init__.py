@@ -1,1 +1,4 @@
-"""Read and write tables, YAML and text, whatever program saved them."""
+"""Read and write tables, YAML and text, whatever program saved them.
+
+Start with `tables.py`.
+"""

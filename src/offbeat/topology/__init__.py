@@ -2,6 +2,8 @@
 
 A topology is plain data that can be built, compared and printed without a runtime. Methods query it
 through `neighbors`; `offbeat.topology.mixing` converts it to mixing matrices.
+
+Start with `base.py`.
 """
 
 from __future__ import annotations

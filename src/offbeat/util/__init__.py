@@ -1,1 +1,4 @@
-"""Helpers that depend on nothing else in the package."""
+"""Helpers that depend on nothing else in the package.
+
+Start with `files.py`.
+"""

@@ -85,7 +85,7 @@ DISPATCHER_NAMES = [
     *TORCH.declare("torch._C", "_current_graph_task_id"),
     *TORCH.declare("torch._ops:OpOverload", "has_kernel_for_dispatch_key"),
 ]
-"""The names that `experiments.training.thread_kernels` needs."""
+"""The names that `training.thread_kernels` needs."""
 
 
 def _find(path: str, fallback: Any = ...) -> Any:

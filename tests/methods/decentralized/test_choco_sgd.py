@@ -19,10 +19,9 @@ from offbeat.compression import (
 )
 from offbeat.core.messages import codec_of
 from offbeat.core.method import Method
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import DPSGD, ChocoSGD, StochasticGradientPush
 from offbeat.methods.choco_sgd import Copies
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, simulated
 from offbeat.topology import (
     Complete,
@@ -37,6 +36,7 @@ from offbeat.topology import (
     WeightedGraph,
 )
 from offbeat.topology.mixing import mixing_matrix
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.experiments import small_experiment
 
 LOSSY = [TopK(fraction=0.25), RandomK(fraction=0.5), Sign(), QSGD(bits=2, bucket=8, unbiased=False)]

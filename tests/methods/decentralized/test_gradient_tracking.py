@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DPSGD, GradientTracking
 from offbeat.methods.gradient_tracking import Tracking, WeightedPair
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, check_ledger, simulated
 from offbeat.topology import Exponential, OnePeerExponential, Ring, Star, WeightedGraph
 from offbeat.topology.mixing import mixing_matrix

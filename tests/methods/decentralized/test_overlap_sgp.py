@@ -8,13 +8,12 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Lognormal
 from offbeat.core.suspensions import PeerLost
+from offbeat.engine.node_state import capture, read_state, restore
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD, SlowMo, StochasticGradientPush
 from offbeat.methods.sgp import PushSum, Share
-from offbeat.runtime.engine.node_state import capture, read_state, restore
 from offbeat.schedule import Cosine
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import (
     audited,
     check_ledger,
@@ -25,6 +24,7 @@ from offbeat.testing import (
 )
 from offbeat.topology import Graph, OnePeerExponential
 from offbeat.topology.mixing import mixing_matrix
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.experiments import small_experiment
 from tests.support.theory import by_hand
 

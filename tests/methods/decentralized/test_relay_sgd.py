@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DPSGD, RelaySGD, SlowMo
 from offbeat.methods.relay_sgd import Relay, Relays
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, simulated
 from offbeat.topology import (
     Complete,

@@ -9,9 +9,9 @@ import torch
 from offbeat.cluster import Access, Cluster, Constant, Fault
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.serialization import to_config
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import ADPSGD, DPSGD, AsyncSGD, LocalSGD, StochasticGradientPush, SyncSGD
 from offbeat.methods.ad_psgd import Offers
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import check_resume, simulated, small_experiment
 from offbeat.topology import Complete, OnePeerExponential
 from offbeat.util.labels import label

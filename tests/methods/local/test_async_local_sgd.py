@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import SGD, AsyncLocalSGD
 from offbeat.methods.async_local_sgd import LocalRun, Outer, delayed_nesterov, dynamic_steps
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment
 from tests.support.theory import by_hand, close

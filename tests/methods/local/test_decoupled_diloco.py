@@ -3,9 +3,9 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DecoupledDiLoCo, DiLoCo, decoupled_diloco
 from offbeat.methods.decoupled_diloco import merge
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import simulated, small_experiment
 from offbeat.testing.elastic import unreliable_cluster
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import DiLoCo, StreamingDiLoCo
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import fingerprint, simulated, small_experiment
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.power_sgd_ranks import experiment
 from tests.support.theory import close, run_of
 

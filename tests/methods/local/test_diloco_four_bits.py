@@ -9,10 +9,10 @@ from offbeat.cluster import Cluster
 from offbeat.collectives import CompressedVector, compressed_mean
 from offbeat.compression import E3M0, Identity, Sign
 from offbeat.core.messages import codec_of
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import StreamingDiLoCo
 from offbeat.methods.streaming_diloco import fragment_spans, layout_of, part_of
 from offbeat.problems import Digits
+from offbeat.simulator.simulation import Simulation
 from offbeat.tensors.parameters import Layout
 from offbeat.testing import simulated, small_experiment
 from tests.support.theory import close, run_of

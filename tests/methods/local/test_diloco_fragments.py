@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import StreamingDiLoCo
 from offbeat.methods.streaming_diloco import fragment_spans, part_of
+from offbeat.simulator.simulation import Simulation
 from offbeat.tensors.parameters import Layout
 from offbeat.testing import Quadratic, fingerprint, simulated, small_experiment
 from tests.support.theory import by_hand, close, free

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from offbeat.cluster import Cluster, Constant
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import ElasticAveragingSGD
 from offbeat.methods.easgd import elastic_difference
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import check_ledger, simulated
 from tests.support.experiments import small_experiment
 from tests.support.theory import by_hand, close

@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from offbeat.cluster import Cluster
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import HierarchicalLocalSGD, LocalSGD, PostLocalSGD
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import fingerprint, simulated
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support import averaging_job
 from tests.support.averaging_job import Plan
 from tests.support.experiments import small_experiment

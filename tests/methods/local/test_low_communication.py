@@ -18,12 +18,12 @@ from offbeat.compression import E3M0, QSGD, Half, Sign, TopK
 from offbeat.core.method import Method
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DESLOC, SPARTA, DeMo, DiLoCo, LocalSGD, SparseLoCo, StreamingDiLoCo
 from offbeat.models import CharacterTransformer
 from offbeat.optim import float32_muon_adamw, muon_adamw
 from offbeat.planning import plan
 from offbeat.problems import Split, Supervised
+from offbeat.simulator.simulation import Simulation
 from offbeat.tensors.parameters import Layout
 from offbeat.testing import simulated, small_experiment
 from offbeat.util.labels import label

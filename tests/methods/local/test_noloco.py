@@ -7,10 +7,9 @@ import torch
 
 from offbeat.cluster import Cluster, Fault
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD, NoLoCo, SlowMo
 from offbeat.methods.noloco import SlowWeights, paired_outer_step
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import simulated
 from offbeat.topology import (
     BipartiteMatching,
@@ -20,6 +19,7 @@ from offbeat.topology import (
     Ring,
     TimeVarying,
 )
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.experiments import small_experiment
 
 STARTS = torch.randn(6, 8, generator=torch.Generator().manual_seed(1), dtype=torch.double)

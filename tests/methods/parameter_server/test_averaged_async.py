@@ -5,10 +5,10 @@ import torch
 
 from offbeat.cluster import Backbone, Cluster, Site
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AsyncSGD, AveragedAsyncSGD
 from offbeat.problems import LeastSquares
 from offbeat.schedule import XuSchedule
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import fingerprint, simulated
 from tests.support.experiments import small_experiment
 from tests.support.theory import by_hand, close

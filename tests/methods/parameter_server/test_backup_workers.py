@@ -7,9 +7,9 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import BackupSyncSGD, RennalaSGD, SyncSGD
 from offbeat.schedule import Cosine
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment
 from tests.support.runtime import require_supported_method

@@ -7,12 +7,12 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import DANA, SGD, AsyncSGD
 from offbeat.methods.dana import Momenta
 from offbeat.schedule import Cosine
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import fingerprint, simulated, small_experiment
+from offbeat.training.experiment_setup import ExperimentSetup
 
 
 def close(one, other):

@@ -8,10 +8,10 @@ from torch import nn
 
 from offbeat.cluster import Cluster, Fault
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AllReduceSGD, DispatchedAsyncSGD
 from offbeat.methods.dispatched_async_sgd import Dispatch
 from offbeat.problems import IID, Batches, shard
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, small_experiment
 from offbeat.util.errors import RunError
 from tests.support.runtime import distribute

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AsyncSGD, Downpour
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment
 from tests.support.theory import by_hand, close

@@ -13,15 +13,15 @@ from torch import nn
 import offbeat
 from offbeat.cluster import Cluster, Fault
 from offbeat.experiments.serialization import to_config
-from offbeat.experiments.simulator import simulation as simulator
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SCAFFOLD, FedAvg, FedBuff, FedProx
 from offbeat.methods.scaffold import Controls
 from offbeat.problems import Partition, Split, Supervised
 from offbeat.schedule import Polynomial
+from offbeat.simulator import simulation as simulator
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, simulated, small_experiment
 from offbeat.testing.resumption import is_same_run, run_with_resumptions
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.theory import close
 
 STEPS, LR, BATCH = 4, 0.1, 8

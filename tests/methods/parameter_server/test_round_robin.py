@@ -7,9 +7,9 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import RoundRobinSGD
 from offbeat.testing import simulated, small_experiment
+from offbeat.training.experiment_setup import ExperimentSetup
 
 
 @pytest.mark.parametrize("n", [1, 2, 5])

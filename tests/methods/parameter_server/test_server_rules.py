@@ -15,8 +15,6 @@ from offbeat.cluster import Cluster, Constant, Pareto
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.serialization import to_config
-from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import (
     SGD,
     AccumulatedAsyncSGD,
@@ -31,7 +29,9 @@ from offbeat.methods.gathering import Gathered
 from offbeat.methods.staleness import ConstantWeight, DelayAdaptive, DropBeyond, InverseStaleness
 from offbeat.problems import LeastSquares, Partition
 from offbeat.schedule import Cosine
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, fingerprint, simulated
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.experiments import small_experiment
 
 HEAVY = Pareto(seconds=0.01, shape=1.5)

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from offbeat.cluster import Cluster, Constant, Fault, Lognormal, Pareto
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AllReduceSGD, AsyncSGD, StaleSynchronousSGD
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment
 

@@ -7,9 +7,9 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AllReduceSGD, SyncSGD
 from offbeat.schedule import Cosine
+from offbeat.simulator.simulation import Simulation
 from offbeat.testing import Quadratic, simulated
 from tests.support.experiments import small_experiment
 

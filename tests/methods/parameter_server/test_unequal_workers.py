@@ -8,10 +8,10 @@ import torch
 
 from offbeat import testing
 from offbeat.cluster import Cluster, Constant
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AsyncSGD, FedAvg, FedBuff, MaleniaSGD, RingleaderASGD
 from offbeat.problems import Partition
 from offbeat.testing import Quadratic, simulated, small_experiment
+from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.theory import close
 
 N, LR = 3, 0.05

@@ -4,8 +4,8 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import offbeat
-from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AllReduceSGD
+from offbeat.training.experiment_setup import ExperimentSetup
 
 
 def simulate(problem, steps, **settings):

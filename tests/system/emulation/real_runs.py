@@ -11,8 +11,8 @@ from torch import nn
 import offbeat
 from offbeat import Budget, Cluster, Fault
 from offbeat.cluster import Constant
-from offbeat.experiments.training.replay import replay_run
 from offbeat.methods import AsyncSGD, Hogwild, LocalSGD
+from offbeat.training.replay import replay_run
 
 
 class Wide(nn.Sequential):

@@ -1,1 +1,4 @@
-"""The subcommands of `offbeat`."""
+"""The subcommands of `offbeat`.
+
+Start with `simulate.py`.
+"""

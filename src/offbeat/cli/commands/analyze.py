@@ -9,9 +9,9 @@ from rich.table import Table
 from rich.text import Text
 
 from ... import analysis
-from ...experiments.notes import CALLER_SUMMARIZES
 from ...report.analysis import Results, write_page
 from ...report.analysis import analyze as analyze_runs
+from ...runs.notes import CALLER_SUMMARIZES
 from ...system.shell import command_line, quote
 from ...util.callers import set_context_var
 from ...util.notices import say

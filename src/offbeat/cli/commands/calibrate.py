@@ -22,9 +22,9 @@ from ...experiments.parsing.command_options import (
     EXPERIMENT_FIELDS,
     read_arguments,
 )
-from ...experiments.runs import load_run
 from ...methods import AllReduceSGD
-from ...runtime.rendezvous.launchers import current_launcher, local_rank
+from ...real.rendezvous.launchers import current_launcher, local_rank
+from ...runs.run import load_run
 from ...system.platforms import require_linux
 from ...system.shell import quote
 from ...util.errors import RunError
@@ -134,13 +134,13 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
         require_linux("offbeat calibrate")
     # Imported here, so that fitting a saved run also works on platforms other than Linux.
     from ...calibration.job import Options, calibrate_launched, calibrate_locally
-    from ...experiments.processes.coordination.processes import require_fits_one_machine
-    from ...experiments.processes.spawning.pickling import require_sendable
-    from ...experiments.training.validation import require_device
-    from ...runtime.host.devices import own_device
-    from ...runtime.rendezvous import torchrun
-    from ...runtime.rendezvous.rendezvous import join_job
+    from ...real.host.devices import own_device
+    from ...real.processes.coordination.processes import require_fits_one_machine
+    from ...real.processes.spawning.pickling import require_sendable
+    from ...real.rendezvous import torchrun
+    from ...real.rendezvous.rendezvous import join_job
     from ...system.forks import start_fork_server_early
+    from ...training.validation import require_device
     from ..machines.credentials import read_access_options
 
     launched = is_launched_rank()

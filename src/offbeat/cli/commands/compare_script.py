@@ -18,18 +18,18 @@ from rich.table import Table
 
 from ...charts.summary import Summary, format_alike
 from ...cluster import Cluster
-from ...compare.ranking.table import FORMATS
-from ...compare.rows.target import Target
 from ...compare.tuning.search import RateSearch, rate_search
 from ...compare.tuning.tasks import run_label
 from ...core.method import Method
-from ...experiments.earlier_runs import is_kept, is_same_run, result_files
-from ...experiments.run_files import run_directories
-from ...experiments.runs import Run
-from ...experiments.scripts import ESTIMATED_LOSS_NOTE
-from ...planning.scripts import comparison
-from ...planning.scripts.comparison import Result
-from ...planning.scripts.jobs import MANIFEST, Jobs, final_value
+from ...experimental.script_comparison import comparison
+from ...experimental.script_comparison.comparison import Result
+from ...experimental.script_comparison.jobs import MANIFEST, Jobs, final_value
+from ...results.ranking.table import FORMATS
+from ...results.rows.target import Target
+from ...runs.earlier_runs import is_kept, is_same_run, result_files
+from ...runs.files import run_directories
+from ...runs.run import Run
+from ...runs.scripts import ESTIMATED_LOSS_NOTE
 from ...system.shell import quote
 from ...textio.csv_output import write_rows
 from ...util.earlier import keep_earlier

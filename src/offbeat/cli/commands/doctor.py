@@ -19,12 +19,12 @@ import torch
 from torch.cuda.nccl import version as nccl_version
 
 from ...api import run_experiment
-from ...experiments.training.thread_kernels import kernels_available, thread_kernels
-from ...experiments.training.validation import require_device
 from ...methods import METHODS, AllReduceSGD
 from ...testing import check_device, simulated, small_experiment
 from ...testing.jobs import JOB_METHODS, backend_for, check_job
 from ...testing.own_models import OWN_MODELS, check_own_model
+from ...training.thread_kernels import kernels_available, thread_kernels
+from ...training.validation import require_device
 from ...util.errors import RunError
 from ...util.progress import progress_bar
 from ...util.torch_private import TORCH
@@ -36,7 +36,7 @@ PACKAGES = ("torch", "numpy", "numba", "transformers", "accelerate", "lightning"
 EXTENSIONS = (
     "offbeat.tensors._conv_pool",
     "offbeat.tensors._vectors",
-    "offbeat.transport.shm._queues",
+    "offbeat.real.transport.shm._queues",
 )
 PRIVATE_NAMES = {
     "accelerate": "offbeat.integrations.accelerate",

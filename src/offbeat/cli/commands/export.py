@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from ...experiments.runs import load_run
 from ...report.export import write_csv_tables, write_perfetto
 from ...report.kinds import KINDS, Kind
+from ...runs.run import load_run
 from ...system.shell import in_folder
 from ..errors import UsageError, one_line, writing
 from ..output import console

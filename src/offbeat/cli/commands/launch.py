@@ -1,8 +1,8 @@
 """`offbeat launch --method METHOD SCRIPT [ARGS]`: train an unchanged DDP script with a method.
 
 This command only validates the options and exports them to the environment. It then runs the script
-through `integrations.ddp`, which reads them and hooks into DDP. With options of torchrun, torchrun
-starts the ranks. Without any, the script replaces this process.
+through `experimental.launch`, which reads them and hooks into DDP. With options of torchrun,
+torchrun starts the ranks. Without any, the script replaces this process.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 from ...cluster import AllReduce
 from ...cluster.units import parse_seconds
 from ...core.method import Method
-from ...distributed.balancing.settings import LOSS_REDUCTIONS, Balance, require_balanceable
-from ...distributed.options import require_offloadable, require_patience
-from ...distributed.output import LOG_CHOICES, Output, parse_metrics
-from ...distributed.sharing.job import require_shareable
-from ...experiments.locks import require_unlocked
+from ...experimental import launch as ddp
+from ...experimental.launch.environment import HAS_LAUNCHER, INTERRUPTED_MESSAGE, Settings
 from ...experiments.parsing.argparse_private import options_of
 from ...experiments.parsing.config_file import examples_hint
-from ...experiments.scripts import require_recordable
-from ...integrations import ddp
-from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED_MESSAGE, Settings
 from ...loggers import require_installed
 from ...methods import AllReduceSGD
 from ...methods.capabilities import runs_in_script
 from ...methods.elastic import min_workers_of
-from ...runtime.rendezvous import local_launcher
-from ...runtime.rendezvous.access import Access
-from ...runtime.rendezvous.launchers import torchrun_variables
+from ...real.loop.balancing.settings import LOSS_REDUCTIONS, Balance, require_balanceable
+from ...real.loop.options import require_offloadable, require_patience
+from ...real.loop.output import LOG_CHOICES, Output, parse_metrics
+from ...real.loop.sharing.job import require_shareable
+from ...real.rendezvous import local_launcher
+from ...real.rendezvous.access import Access
+from ...real.rendezvous.launchers import torchrun_variables
+from ...runs.locks import require_unlocked
+from ...runs.scripts import require_recordable
 from ...system.platforms import require_linux
 from ...util.call_syntax import did_you_mean
 from ...util.errors import RunError
@@ -324,7 +324,7 @@ def _is_not_about_signal(record: logging.LogRecord) -> bool:
 
 def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
     """Call torchrun in this process to run `command` on each rank, and return the exit code."""
-    # Have torchrun start `python -m offbeat.integrations.ddp COMMAND` instead of the script.
+    # Have torchrun start `python -m offbeat.experimental.launch COMMAND` instead of the script.
     parsed.module, parsed.training_script, parsed.training_script_args = True, ddp.__name__, command
     os.environ[HAS_LAUNCHER] = "1"
     is_elastic = len(set(str(parsed.nnodes).split(":"))) > 1  # As in `--nnodes 1:4`.

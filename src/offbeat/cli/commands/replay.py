@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ...api import replay as replay_run
-from ...experiments.run_files import require_finished
 from ...experiments.saved import NO_MODEL_MESSAGE
-from ...experiments.training.replay import replay_difference
+from ...runs.files import require_finished
 from ...system.shell import quote
+from ...training.replay import replay_difference
 from ..directories import require_unclaimed
 from ..errors import UsageError, one_line, usage_errors
 from ..output import print_summary

@@ -8,9 +8,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from ...runtime.rendezvous.access import default_secret_file
-from ...runtime.rendezvous.private_store import StoreServer
-from ...runtime.rendezvous.store import serve_store
+from ...real.rendezvous.access import default_secret_file
+from ...real.rendezvous.private_store import StoreServer
+from ...real.rendezvous.store import serve_store
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError

@@ -1,1 +1,4 @@
-"""Options of `offbeat run` for several machines and for resuming."""
+"""Options of `offbeat run` for several machines and for resuming.
+
+Start with `options.py`.
+"""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from ...runtime.rendezvous.access import SECRET_VARIABLE, Access, read_secret, read_tls
-from ...transport.wire.tls import TLS
+from ...real.rendezvous.access import SECRET_VARIABLE, Access, read_secret, read_tls
+from ...real.transport.wire.tls import TLS
 from ..errors import UsageError, usage_errors
 
 OPTION_HELP = {

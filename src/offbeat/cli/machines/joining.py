@@ -20,17 +20,17 @@ from typing import NoReturn
 from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
-from ...experiments.processes.coordination.remote_machines import RendezvousSettings
-from ...experiments.processes.spawning.agent import Agent, AgentSettings
-from ...experiments.processes.spawning.control_channel import ControlChannel
-from ...experiments.processes.worker.control import Offer, RunEnded
-from ...experiments.runs import Run
-from ...experiments.training.experiment_setup import Progress, process_count
-from ...runtime.host.router import COORDINATOR
-from ...runtime.rendezvous.endpoints import tcp_address
-from ...runtime.rendezvous.launchers import is_rank_of_srun
+from ...real.host.router import COORDINATOR
+from ...real.processes.coordination.remote_machines import RendezvousSettings
+from ...real.processes.spawning.agent import Agent, AgentSettings
+from ...real.processes.spawning.control_channel import ControlChannel
+from ...real.processes.worker.control import Offer, RunEnded
+from ...real.rendezvous.endpoints import tcp_address
+from ...real.rendezvous.launchers import is_rank_of_srun
+from ...real.transport.wire.addresses import socket_address
+from ...runs.run import Run
 from ...system.interrupts import exit_on_sigterm, interrupted_by_sigterm
-from ...transport.wire.addresses import socket_address
+from ...training.experiment_setup import Progress, process_count
 from ...util.errors import RunError
 from ...util.notices import remind_while_waiting, say
 from ..errors import UsageError, one_line

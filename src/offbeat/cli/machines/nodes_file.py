@@ -25,10 +25,10 @@ from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.command_options import Arguments, option_text
-from ...experiments.processes.coordination.remote_machines import RendezvousSettings
-from ...experiments.training.experiment_setup import ExperimentSetup
+from ...real.processes.coordination.remote_machines import RendezvousSettings
+from ...real.transport.wire.addresses import address_towards
 from ...textio.text import read_lines
-from ...transport.wire.addresses import address_towards
+from ...training.experiment_setup import ExperimentSetup
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, usage_errors

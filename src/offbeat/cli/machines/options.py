@@ -16,7 +16,7 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.command_options import Arguments
-from ...runtime.rendezvous import torchrun
+from ...real.rendezvous import torchrun
 from ...util.errors import RunError
 from ..errors import UsageError, usage_errors
 from ..training import Execute

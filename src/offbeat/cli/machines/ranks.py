@@ -9,10 +9,10 @@ from __future__ import annotations
 import secrets
 
 from ...experiments.experiment import Experiment
-from ...experiments.processes.coordination.remote_machines import RendezvousSettings
-from ...experiments.processes.spawning.agent import AgentSettings
-from ...experiments.training.experiment_setup import process_count
-from ...runtime.rendezvous.rendezvous import join_job
+from ...real.processes.coordination.remote_machines import RendezvousSettings
+from ...real.processes.spawning.agent import AgentSettings
+from ...real.rendezvous.rendezvous import join_job
+from ...training.experiment_setup import process_count
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line

@@ -13,21 +13,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...encoding import EncodingError
+from ...engine.node_state import CaptureError, read_state
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.command_options import Arguments
-from ...experiments.processes.coordination.processes import run_processes
-from ...experiments.processes.coordination.remote_machines import RendezvousSettings
-from ...experiments.runs import Run, load_run
-from ...experiments.training.checkpoint import (
+from ...real.processes.coordination.processes import run_processes
+from ...real.processes.coordination.remote_machines import RendezvousSettings
+from ...real.rendezvous import torchrun
+from ...runs.run import Run, load_run
+from ...training.checkpoint import (
     Checkpoint,
     CheckpointError,
     checkpoints,
     latest_checkpoint,
 )
-from ...experiments.training.divergence import divergence_error
-from ...experiments.training.experiment_setup import Progress
-from ...runtime.engine.node_state import CaptureError, read_state
-from ...runtime.rendezvous import torchrun
+from ...training.divergence import divergence_error
+from ...training.experiment_setup import Progress
 from ..errors import UsageError, one_line, usage_errors
 from ..job_marker import is_requeued_in, read_marker
 from ..training import Execute, directory_to_resume, with_saved_settings

@@ -1,4 +1,7 @@
-"""Reductions over the current workers, for methods with `min_workers`."""
+"""Reductions over the current workers, for methods with `min_workers`.
+
+Start with `quorum.py`.
+"""
 
 from .quorum import COORDINATOR, Quorum, Request, Verdict
 from .worker import Evicted, Participant, PeerState

@@ -1,1 +1,4 @@
-"""Save, grow and read the directory of a comparison."""
+"""Save, grow and read the directory of a comparison.
+
+Start with `directory.py`.
+"""

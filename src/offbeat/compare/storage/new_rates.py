@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...experiments.config_diff import settings
-from ...experiments.naming import LR_SETTING
 from ...grid.cell_names import final_folder, final_seeds
 from ...grid.manifest import Settings, read_run_config
+from ...runs.naming import LR_SETTING
 from ..tuning.search import best_rate
 from ..tuning.tasks import Plan
 

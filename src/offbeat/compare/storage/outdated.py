@@ -8,11 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from ...experiments.overrides import replaced
-from ...experiments.simulator.other_releases import changed_model, has_model_of_other_release
-from ...experiments.simulator.probe import ROUNDING
 from ...grid.cell_names import final_folder, final_seeds
 from ...grid.storage import is_from_this_release, read_result
 from ...grid.tasks import Batch
+from ...simulator.other_releases import changed_model, has_model_of_other_release
+from ...simulator.probe import ROUNDING
 from ..tuning.tasks import TRIALS_FOLDER, Plan
 
 

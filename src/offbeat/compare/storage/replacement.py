@@ -9,16 +9,14 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ...experiments.earlier_runs import is_kept, run_paths
 from ...experiments.serialization import to_config
 from ...grid.manifest import config_changes, read_run_config
+from ...grid.storage import REPLACING_FILE
+from ...runs.earlier_runs import is_kept, run_paths
 from ...util.earlier import new_earlier_folder
 from ...util.files import write_text
 from ...util.notices import say
 from ..tuning.tasks import FinalRun
-
-REPLACING_FILE = "replacing.txt"
-"""It exists while a directory may mix the final runs of two selections."""
 
 
 def start_replacing(directory: Path, finals: Sequence[FinalRun]) -> list[FinalRun]:

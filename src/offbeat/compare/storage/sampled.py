@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import Any
 
 from ...grid.search import Values
-from ..ranking.results import Entry
-from ..rows.settings import settings_as_text
+from ...results.ranking.results import Entry
+from ...results.reading.comparison_files import entries_from_tables
+from ...results.rows.settings import settings_as_text
 from ..tuning.search import RateSearch
 from ..tuning.tasks import Plan
-from .csv_tables import entries_from_tables
 
 
 def keep_sampled_points(plan: Plan, searches: Mapping[str, RateSearch]) -> None:

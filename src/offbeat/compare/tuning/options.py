@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
+from ...results.ranking.results import Tune, TuneFor
+from ...results.rows.settings import BATCH_SIZE
+from ...results.rows.target import Target
 from ...util.numeric import as_number, convert_numbers
-from ..ranking.results import Tune, TuneFor
-from ..rows.settings import BATCH_SIZE
-from ..rows.target import Target
 
 
 @dataclass(frozen=True, kw_only=True)

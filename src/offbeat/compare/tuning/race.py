@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
-from ...experiments.curves import PERCENT_METRICS
 from ...grid.search import Values
-from ..ranking.results import Trial
-from ..rows.entries import trials_by_point
+from ...results.ranking.results import Trial
+from ...results.rows.entries import trials_by_point
+from ...runs.curves import PERCENT_METRICS
 from .search import HalfDecadeSearch, RateSearch, score_rate
 
 MARGIN = 0.2

@@ -15,11 +15,11 @@ import torch
 from ...experiments.description import learning_rate
 from ...experiments.experiment import Experiment
 from ...grid.search import FIRST_TUNING_SEED, MIN_TUNING_SEEDS, Range, Score, Search, Values
+from ...results.ranking.results import Trial, Tune
+from ...results.rows.entries import trials_by_point
+from ...results.rows.settings import Space
 from ...util.errors import Failure, failure_of
 from ...util.labels import optimizer_class
-from ..ranking.results import Trial, Tune
-from ..rows.entries import trials_by_point
-from ..rows.settings import Space
 
 HALF_DECADES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 """The default grid of learning rates for SGD at 0.1, and for an optimizer without a rate."""

@@ -15,4 +15,6 @@ Settings do not describe the user's code or data, so checksums do. Each decides 
   `sent_variables` has given it the caller's variables.
 
 `digest` computes the checksum of a Python object for all of these.
+
+Start with `input_record.py`.
 """

@@ -17,9 +17,9 @@ from ...problems.datasets import private_copy
 from ...problems.preloading import Preloaded
 from ...problems.samples import Samples
 from ...problems.seeding import GlobalRandomState
+from ...python_state.instances import leaving_no_state
 from ...util.devices import using_threads
 from ...util.torch_private import unwrap_compiled
-from ..python_state.instances import leaving_no_state
 from .digest import Digester
 
 MAX_BATCH_SIZE = 8

@@ -1,1 +1,4 @@
-"""Turn options and config files into validated settings. `experiments.config` builds from them."""
+"""Turn options and config files into validated settings. `experiments.config` builds from them.
+
+Start with `assignments.py`.
+"""

@@ -1,1 +1,4 @@
-"""The Numba kernels of Hogwild! training."""
+"""The Numba kernels of Hogwild! training.
+
+Start with `loops.py`.
+"""

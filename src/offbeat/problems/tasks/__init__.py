@@ -1,1 +1,4 @@
-"""Built-in problems for your own tables, image folders and text."""
+"""Built-in problems for your own tables, image folders and text.
+
+Start with `tabular.py`.
+"""

@@ -1,4 +1,7 @@
-"""`offbeat.analyze`, and the table, files and HTML report of its results."""
+"""`offbeat.analyze`, and the table, files and HTML report of its results.
+
+Start with `measuring.py`.
+"""
 
 from .measuring import analyze
 from .page import write_page

@@ -16,7 +16,7 @@ import numpy as np
 from ...analysis.ball import MAX_SPREAD, MAX_TOP_RATIO
 from ...analysis.runs import TITLES
 from ...charts.model import Chart, Exhibits, Mark, Panel, Position, Series
-from ...experiments.outcome import summarize_labels
+from ...runs.outcome import summarize_labels
 from ...sweep import Row, Rows
 from ..runs.curves import grid_rows
 from .results import Results

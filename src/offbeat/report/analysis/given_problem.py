@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from ...experiments.building import build_experiment
 from ...experiments.experiment import Experiment
-from ...experiments.runs import Run
 from ...experiments.saved import SavedExperiment
 from ...experiments.saved_encoding import with_saved_encoding
 from ...methods import SGD
 from ...problems import Problem
+from ...runs.run import Run
+from ...simulator.building import build_experiment
 
 
 @dataclass(frozen=True, eq=False)

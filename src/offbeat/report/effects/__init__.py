@@ -1,4 +1,7 @@
-"""`offbeat.effect`: what one setting does, with paired confidence intervals."""
+"""`offbeat.effect`: what one setting does, with paired confidence intervals.
+
+Start with `pairing.py`.
+"""
 
 from .results import Effects, effect
 

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from ...compare import Comparison, compare_runs
-from ...compare.ranking.design import Design, design_of_comparison
-from ...sweep.design import design_of_sweep
-from ...sweep.results import SEED
-from ..sweep import is_sweep, load_sweep
+from ...results.ranking.design import Design, design_of_comparison
+from ...results.reading.sweep_files import is_sweep, load_sweep
+from ...results.sweeps.design import design_of_sweep
+from ...results.sweeps.row import SEED
 
 
 def design_of(results: Any, of: str) -> Design:

@@ -1,4 +1,7 @@
-"""Tables, plots and the HTML report of `offbeat hogwild`."""
+"""Tables, plots and the HTML report of `offbeat hogwild`.
+
+Start with `table.py`.
+"""
 
 from .page import write_page, write_pages
 from .table import print_outcomes

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from ...experiments.runs import Run
+from ...runs.run import Run
 from .arrays import bin_totals, bin_totals_by, pack
 from .progress import node_names
 

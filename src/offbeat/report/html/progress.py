@@ -14,15 +14,15 @@ import numpy as np
 from ...charts.interactive import plotly_figure
 from ...charts.model import Mark, Series
 from ...core.trace import FAULT_KINDS
-from ...experiments.curves import (
+from ...results.reading.rankings import Ranking
+from ...runs.curves import (
     PROGRESS_COLUMNS,
     curve_chart,
     diagnostic_metrics,
     metric_label,
     recorded_columns,
 )
-from ...experiments.runs import Run
-from ..runs.ranking import Ranking
+from ...runs.run import Run
 
 DIAGNOSTICS = (
     "train_accuracy",

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from ...core.senders import NO_WORKER
 from ...core.trace import DELIVERED
-from ...experiments.runs import Run
+from ...runs.run import Run
 from .arrays import pack
 from .progress import node_names
 

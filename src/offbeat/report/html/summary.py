@@ -12,12 +12,12 @@ import re
 from dataclasses import replace
 from typing import Any
 
-from ...compare.ranking.table import ResultsTable
-from ...compare.rows.target import CHOSEN_TARGET_NOTE, incomplete
-from ...experiments.curves import EPOCHS_NOTE
-from ...experiments.naming import LR_SETTING
-from ...experiments.outcome import stop_text
-from ..runs.ranking import Ranking
+from ...results.ranking.table import ResultsTable
+from ...results.reading.rankings import Ranking
+from ...results.rows.target import CHOSEN_TARGET_NOTE, incomplete
+from ...runs.curves import EPOCHS_NOTE
+from ...runs.naming import LR_SETTING
+from ...runs.outcome import stop_text
 
 SHOWN_METHODS = 4
 """The number of top methods whose curves are shown initially, in addition to the baseline.

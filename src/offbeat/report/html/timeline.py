@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...core.trace import LOST
-from ...experiments.runs import Run
+from ...runs.run import Run
 from .arrays import bin_totals_by, pack
 from .progress import fault_list, node_names
 

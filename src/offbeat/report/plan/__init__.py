@@ -1,4 +1,7 @@
-"""The table and the HTML report of `offbeat plan`."""
+"""The table and the HTML report of `offbeat plan`.
+
+Start with `text.py`.
+"""
 
 from .page import write_page
 

@@ -1,1 +1,4 @@
-"""Find, name, rank and chart the runs that a report or an export shows."""
+"""Find, name, rank and chart the runs that a report or an export shows.
+
+Start with `curves.py`.
+"""

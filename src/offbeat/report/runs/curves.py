@@ -11,8 +11,11 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ...charts.model import Chart, Exhibits, Mark, Table
-from ...compare.rows.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
-from ...experiments.curves import (
+from ...experiments.metrics import advice_on_computing, available_metrics
+from ...results.reading.rankings import Ranking
+from ...results.rows.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
+from ...results.sweeps.row import row_fields, swept_values
+from ...runs.curves import (
     PROGRESS_COLUMNS,
     curve_chart,
     extra_metric_names,
@@ -21,13 +24,10 @@ from ...experiments.curves import (
     not_recorded,
     recorded_columns,
 )
-from ...experiments.identity.edits import edit_notes
-from ...experiments.metrics import advice_on_computing, available_metrics
-from ...experiments.setting_text import legend_label, setup_text, with_units
+from ...runs.edits import edit_notes
+from ...runs.setting_text import legend_label, setup_text, with_units
 from ...sweep import Row, Rows
-from ...sweep.results import row_fields, swept_values
 from ...util.notices import join_names
-from .ranking import Ranking
 from .setting_axis import against_setting
 
 FINAL_PREFIX = "final-"

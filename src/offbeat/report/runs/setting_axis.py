@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ...experiments.naming import without_replaced
-from ...experiments.setting_text import legend_label
+from ...results.reading.rankings import Ranking
+from ...runs.naming import without_replaced
+from ...runs.setting_text import legend_label
 from ...sweep import Row, Rows
-from .ranking import Ranking
 
 _BETWEEN_PARTS = re.compile(r", (?![^()]*\))")
 """A comma outside parentheses."""

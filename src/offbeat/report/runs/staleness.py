@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from ...charts.model import Chart, Mark, Panel, Series
 from ...core.senders import NO_WORKER
-from ...experiments.runs import Run
-from .ranking import Ranking
+from ...results.reading.rankings import Ranking
+from ...runs.run import Run
 
 Values = NDArray[np.int64]
 MAX_MARKED_VALUES = 30

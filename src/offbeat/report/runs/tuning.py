@@ -13,15 +13,15 @@ from itertools import starmap
 from typing import NamedTuple
 
 from ...charts.model import Chart, Gap, Mark, Panel, Series
-from ...compare.ranking.tuning_error import TIME, tuned_for
-from ...compare.rows.entries import Entry, Trial, trials_by_point
-from ...compare.rows.settings import settings_as_text
-from ...experiments.curves import PERCENT_METRICS, metric_label
-from ...experiments.naming import LR_SETTING, value_label, without_replaced
+from ...results.ranking.tuning_error import TIME, tuned_for
+from ...results.reading.rankings import Ranking
+from ...results.rows.entries import Entry, Trial, trials_by_point
+from ...results.rows.settings import settings_as_text
+from ...runs.curves import PERCENT_METRICS, metric_label
+from ...runs.naming import LR_SETTING, value_label, without_replaced
 from ...util.errors import Failure, failure_of
 from ...util.labels import label
 from .curves import mark_unfinished
-from .ranking import Ranking
 
 _HEADROOM = 10
 """A mean is off the scale at this many times the scores of the lowest and the selected rates."""

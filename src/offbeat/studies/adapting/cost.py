@@ -11,7 +11,7 @@ import sys
 from collections import Counter
 from dataclasses import dataclass
 
-from ...experiments.simulator.isolation import outside_callers_modes
+from ...simulator.isolation import outside_callers_modes
 from ..cells import Planner
 from ..runners import runner_named
 from ..runners.base import Speed

@@ -12,8 +12,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from ...experiments.simulator.isolation import outside_callers_modes
 from ...problems.holdout import are_class_indices
+from ...simulator.isolation import outside_callers_modes
 from ..cells import Cell, Planner
 from ..curves import FIT_SCORE
 from ..grid import describe_point, points

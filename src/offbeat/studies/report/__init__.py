@@ -1,4 +1,7 @@
-"""The files that present a study's results."""
+"""The files that present a study's results.
+
+Start with `page.py`.
+"""
 
 from .page import write_report
 

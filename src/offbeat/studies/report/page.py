@@ -8,8 +8,8 @@ from collections import Counter
 from ...charts.drawing import draw
 from ...charts.images import save_figure
 from ...charts.markup import markdown_text
-from ...experiments.run_files import versions
 from ...report.html.document import render_template
+from ...runs.files import versions
 from ...system.shell import command_line
 from ...util.files import atomic_write
 from ..formatting import setup_caption

@@ -1,4 +1,7 @@
-"""Runners execute the runs of a study. Each part (grid) selects one with its `runner` key."""
+"""Runners execute the runs of a study. Each part (grid) selects one with its `runner` key.
+
+Start with `base.py`.
+"""
 
 from __future__ import annotations
 

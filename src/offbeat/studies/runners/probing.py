@@ -10,8 +10,8 @@ from typing import Any
 
 from ...core.trace import TABLES
 from ...experiments.experiment import Budget, Experiment
-from ...experiments.runs import Run
 from ...replicas import group_experiments, simulate_group
+from ...runs.run import Run
 from ...schedule import Constant
 from ...util.errors import Failure, failure_of
 from ..schema import StudyError

@@ -13,12 +13,12 @@ from typing import Any
 from torch import Tensor
 
 from ...core.node import Node
+from ...engine.node_state import capture_for_peer, read_state, restore_training
+from ...engine.tasks import Task
 from ...experiments.experiment import Budget, Experiment
 from ...experiments.metrics import Metrics
-from ...experiments.simulator.simulation import Simulation
 from ...methods import AllReduceSGD
-from ...runtime.engine.node_state import capture_for_peer, read_state, restore_training
-from ...runtime.engine.tasks import Task
+from ...simulator.simulation import Simulation
 from ..schema import Settings, StudyError
 from .base import Record
 from .training import SimulationRunner

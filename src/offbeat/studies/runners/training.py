@@ -12,20 +12,20 @@ import numpy as np
 
 from ...api import run_experiment, simulate_experiment
 from ...experiments.config import EXPERIMENT_FIELDS, Arguments, build, experiment_parser, resolve
-from ...experiments.curves import OFF_TARGET, UNUSED_WORK
 from ...experiments.experiment import Experiment
 from ...experiments.identity.digest import Digester
 from ...experiments.metrics import COLUMNS
-from ...experiments.outcome import off_target_note, unused_work_note
 from ...experiments.overrides import replaced
 from ...experiments.parsing.assignments import Assignment
-from ...experiments.runs import Run
-from ...experiments.training.experiment_setup import ExperimentSetup
 from ...grid.savable import require_savable
 from ...problems import Problem
 from ...problems.tasks.user_data import LATEST_VERSION
+from ...runs.curves import OFF_TARGET, UNUSED_WORK
+from ...runs.outcome import off_target_note, unused_work_note
+from ...runs.run import Run
 from ...tensors.parameters import trained_parameters
 from ...textio import yaml12
+from ...training.experiment_setup import ExperimentSetup
 from ...util.errors import RunError
 from ..schema import Settings, StudyError
 from .base import Record, Runner, Speed

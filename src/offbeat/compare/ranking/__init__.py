@@ -1,1 +1,0 @@
-"""The result of a comparison, with its table, its answer and the estimates behind them."""

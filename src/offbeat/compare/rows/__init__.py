@@ -1,1 +1,0 @@
-"""The rows of a comparison: their settings, targets, runs and failures."""

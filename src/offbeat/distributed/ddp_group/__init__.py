@@ -1,1 +1,0 @@
-"""Workers whose ranks each hold the whole model."""

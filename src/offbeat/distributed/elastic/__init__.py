@@ -1,1 +1,0 @@
-"""`distribute` for methods with `min_workers`: ranks may fail and rejoin."""

@@ -1,1 +1,0 @@
-"""Adapters between the user's module and optimizer and a node's flat parameter vector."""

@@ -1,1 +1,0 @@
-"""The control protocol between the ranks of a `distribute` job."""

@@ -1,1 +1,0 @@
-"""One call of `step()`: from `.grad`, through the method, to the next parameters."""

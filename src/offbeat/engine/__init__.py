@@ -1,0 +1,4 @@
+"""The coroutine scheduler that all runtimes share.
+
+Start with `scheduler.py`.
+"""

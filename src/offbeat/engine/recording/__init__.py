@@ -1,0 +1,4 @@
+"""Journals of real processes, and the executors that replay them.
+
+Start with `journal.py`.
+"""

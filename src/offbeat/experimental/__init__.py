@@ -1,0 +1,4 @@
+"""Features that may still change. Only the command line imports them.
+
+Start with `launch/session.py`.
+"""

@@ -1,1 +1,0 @@
-"""`offbeat.run`: an experiment as real processes, with a coordinator that starts them."""

@@ -1,1 +1,0 @@
-"""Start the processes of a run, on this machine or through an agent on another."""

@@ -1,1 +1,0 @@
-"""One process of a real run."""

@@ -1,1 +1,0 @@
-"""The deterministic simulator and its network model."""

@@ -1,1 +1,0 @@
-"""Timing of model sizes, workers' non-gradient work and overlap, used if `Cluster.timed` is set."""

@@ -1,1 +1,0 @@
-"""Models, gradients, evaluation and checkpoints, shared by `simulate` and `run`."""

@@ -1,0 +1,13 @@
+"""Give each worker its own Python state, such as a step counter, in one shared model and loss.
+
+Under DDP, each process has its own model and loss. An instance for each worker would multiply the
+memory of frozen weights. Instead, what a worker has changed so far is put in place before its
+gradient, and taken out again afterwards.
+
+Global variables, closures and iterators stay shared.
+
+`baseline.py` finds and undoes changes, and `packing.py` turns them into plain data. `workers.py`
+keeps them for each worker, and `instances.py` lends them to other instances of the model.
+
+Start with `baseline.py`.
+"""

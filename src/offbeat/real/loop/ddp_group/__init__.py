@@ -1,0 +1,4 @@
+"""Workers whose ranks each hold the whole model.
+
+Start with `trainer.py`.
+"""

@@ -1,0 +1,4 @@
+"""Workers that span several ranks.
+
+Start with `layout.py`.
+"""

@@ -1,0 +1,4 @@
+"""One process of a real run.
+
+Start with `child_process.py`.
+"""

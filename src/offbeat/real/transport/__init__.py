@@ -1,0 +1,4 @@
+"""Point-to-point transport between the processes of a real run.
+
+Start with `transport.py`.
+"""

@@ -1,0 +1,4 @@
+"""Socket protocol: addresses, framing, authentication and TLS.
+
+Start with `framing.py`.
+"""

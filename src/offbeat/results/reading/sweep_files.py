@@ -1,0 +1,116 @@
+"""Rebuild a sweep's result from its saved sweep.csv, for plots and exports."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeGuard
+
+from ...experiments.description import Description, describe_saved
+from ...grid.cell_names import MANIFEST, saved_values
+from ...grid.manifest import read_flat
+from ...grid.storage import CELLS_FOLDER, read_result
+from ...migrations.grids import table_encoding
+from ...runs.files import read_cell_run
+from ...runs.naming import value_label, without_replaced
+from ...runs.setting_text import legend_label
+from ...textio.csv_output import read_rows
+from ..sweeps.row import OTHER_METRICS, ROW_METRICS, Row, fill_missing_fields, swept_values
+from ..sweeps.rows import Rows
+from ..sweeps.runs import SweepRuns
+
+
+def is_sweep(results: object) -> TypeGuard[Rows | Path | str]:
+    """Return whether this is a sweep's result or its directory."""
+    is_path = isinstance(results, Path | str)
+    return Path(results, MANIFEST).is_file() if is_path else isinstance(results, Rows)
+
+
+def swept_settings(sweep: Rows | Path | str) -> Mapping[str, Sequence[str]]:
+    """Return the values of each setting of a sweep, which may be unfinished."""
+    return swept_values(sweep) if isinstance(sweep, Rows) else saved_values(Path(sweep))
+
+
+def shortened_names(results: Any) -> dict[str, str]:
+    """Map the full names of a sweep's values to those shown, which differ in arguments or units."""
+    swept, shown = swept_settings(results) if is_sweep(results) else {}, dict[str, str]()
+    for name, texts in swept.items():
+        for text in texts:
+            if (short := without_replaced(name, text, swept)) != text:
+                shown[text] = shown[f"{name}={text}"] = short
+            elif (with_unit := legend_label(name, text)) != value_label(name, text):
+                shown[value_label(name, text)] = shown[f"{name}={text}"] = with_unit
+    return shown
+
+
+def load_sweep(sweep: Rows | Path | str) -> Rows:
+    """Return a sweep's result, given that result or its directory."""
+    if isinstance(sweep, Rows):
+        return sweep
+    directory = Path(sweep)
+    manifest = read_flat(directory / MANIFEST)
+    swept = saved_values(directory)
+    cells = directory / CELLS_FOLDER
+    rows = Rows(
+        fill_missing_fields(row, cells / row.cell)
+        for row in _read_rows(directory / "sweep.csv", swept)
+    )
+    rows.split = manifest.get("experiment.evaluate_on", "test")
+    rows._is_real = bool(manifest.get("real"))
+    # Ignore unreadable cell folders here, since only the captions need them.
+    with suppress(KeyError, OSError, TypeError, ValueError):
+        rows.describe(lambda row: _describe_cell(cells / row.cell))
+    rows.runs = SweepRuns(directory)
+    for row in rows:
+        rows.runs.add(cells / row.cell, None)
+    return rows
+
+
+def _describe_cell(folder: Path) -> Description:
+    saved = read_cell_run(folder, [])
+    return describe_saved(saved.config, saved.record.get("description"))
+
+
+def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
+    """Read sweep.csv, which must have one row for each combination of the swept values."""
+    if not path.is_file():
+        raise ValueError(f"the sweep in {path.parent} is unfinished; repeat its command first")
+    try:
+        rows = [
+            Row(
+                cell=row["cell"],
+                values={name: row[name] for name in swept},
+                **{name: float(row.get(name) or "nan") for name in ROW_METRICS},
+                extra=_custom_metrics(row),
+                others={name: float(row.get(name) or "nan") for name in OTHER_METRICS},
+                stop=row.get("stop") or "",
+                shortfall=row.get("shortfall") or "",
+                error=row["error"] or None,
+                notes=_notes_of(path.parent / CELLS_FOLDER / row["cell"]),
+            )
+            for row in read_rows(
+                path, ["cell", "accuracy", "loss", "error", *swept], table_encoding(path)
+            )
+        ]
+    except ValueError:
+        rows = []  # The check below reports an unreadable table as changed.
+    combinations = sorted(tuple(row.values.values()) for row in rows)
+    if combinations != sorted(itertools.product(*swept.values())):
+        raise ValueError(f"{path} was changed, or the sweep is unfinished; repeat its command")
+    return rows
+
+
+def _notes_of(folder: Path) -> tuple[str, ...]:
+    stored = read_result(folder)
+    return tuple(stored.get("notes") or ()) if isinstance(stored, dict) else ()
+
+
+def _custom_metrics(row: dict[str, str]) -> dict[str, float]:
+    """Return the problem's own metrics, which follow the error column. Text there is skipped."""
+    metrics: dict[str, float] = {}
+    for name in list(row)[list(row).index("error") + 1 :]:
+        with suppress(ValueError):
+            metrics[name.removeprefix("metric.")] = float(row[name])
+    return {name: value for name, value in metrics.items() if name not in OTHER_METRICS}

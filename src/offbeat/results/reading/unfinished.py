@@ -1,0 +1,54 @@
+"""Find out whether saved runs belong to a sweep or comparison that lacks some of its runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from ...grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
+from ...grid.manifest import read_flat
+from ...grid.storage import CELLS_FOLDER, REPLACING_FILE
+from ...textio.csv_output import read_rows
+from ...util.errors import Failure, failure_of
+from ..ranking.results import UNFINISHED, Unfinished
+from .comparison_files import entries_from_tables
+
+
+def unfinished_notes(runs: Iterable[Path]) -> list[str]:
+    """Return a note for each unfinished sweep or comparison whose runs are all among `runs`.
+
+    While a comparison's runs are being replaced, any of them may be stale, so one suffices.
+    """
+    given = {run.resolve() for run in runs}
+    notes: list[str] = []
+    for folder in sorted({run.parent for run in given}):
+        if (folder / REPLACING_FILE).is_file():
+            note = f"{UNFINISHED}: a call began to replace its final runs; repeat that call"
+            notes.append(Unfinished(note))
+            continue
+        kind = "sweep" if folder.name == CELLS_FOLDER else "comparison"
+        with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest.
+            done, total = _count_cells(folder) if kind == "sweep" else _count_final_runs(folder)
+            if done < total and given >= set(current_runs(folder)):
+                note = f"The {kind} is unfinished: it has {done} of {total} runs"
+                notes.append(note if kind == "sweep" else Unfinished(note))
+    return notes
+
+
+def _count_cells(folder: Path) -> tuple[int, int]:
+    """Return how many runs a sweep has saved in `folder`, and how many it needs."""
+    names = set(current_cells(folder.parent))
+    with suppress(OSError, ValueError):
+        rows = read_rows(folder.parent / "sweep.csv", ["cell", "error"])
+        names -= {row["cell"] for row in rows if failure_of(row["error"]) is Failure.STOPPED}
+    return sum((folder / name / "run.json").is_file() for name in names), len(names)
+
+
+def _count_final_runs(folder: Path) -> tuple[int, int]:
+    """Return how many final runs a comparison has saved, and how many it needs."""
+    manifest = read_flat(folder / COMPARISON_MANIFEST)
+    entries = entries_from_tables(folder).values()
+    failed = sum(failure_of(entry.error) is Failure.NO_RATE for entry in entries)
+    methods = len(manifest["methods"]) - failed
+    return len(current_runs(folder)), methods * len(manifest["seeds"])

@@ -1,0 +1,49 @@
+"""Read a sweep for `effect`."""
+
+from __future__ import annotations
+
+from ...grid.storage import CELLS_FOLDER
+from ...runs.curves import metric_label
+from ...runs.files import read_metrics
+from ...runs.outcome import ACCURACY_REACHED
+from ..ranking.design import Design, Outcome, Variant, evaluation_spacing
+from .pivot import recorded_metrics
+from .row import SEED
+from .rows import Rows
+from .runs import SweepRuns
+
+
+def design_of_sweep(sweep: Rows) -> Design:
+    names, variants = recorded_metrics(sweep), list[Variant]()
+    for record, group in sweep._recorded_groups():
+        outcomes = [
+            Outcome(
+                row.values.get(SEED),
+                {name: row.get(name) for name in names},
+                row.error,
+                [row.shortfall],
+                _cell_spacing(sweep, row.cell) if row.stop == ACCURACY_REACHED else {},
+                met_accuracy=row.stop == ACCURACY_REACHED,
+            )
+            for row in group.rows
+        ]
+        work = sweep._works.get(group.rows[0].cell) if group.rows else None
+        variants.append(Variant(record, outcomes, work))
+    titles = {name: metric_label(name, sweep.split) for name in names}
+    caption = " ".join(filter(None, [sweep.setup, sweep._training, sweep._selection.note]))
+    return Design(
+        variants=variants,
+        titles=titles,
+        caption=caption,
+        notes=sweep._staleness_notes,
+        main=names[0],
+        is_simulated=not sweep._is_real,
+    )
+
+
+def _cell_spacing(sweep: Rows, cell: str) -> dict[str, float]:
+    """Like `evaluation_spacing`, if the cell was saved."""
+    if not isinstance(sweep.runs, SweepRuns):
+        return {}
+    path = sweep.runs.directory / CELLS_FOLDER / cell / "metrics.csv"
+    return evaluation_spacing(read_metrics(path)) if path.is_file() else {}

@@ -1,0 +1,246 @@
+"""The text, tables and charts of a sweep."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from ...charts.model import Chart, Exhibits, Kind, Panel, Table
+from ...charts.summary import Summary, format_alike
+from ...experiments.work import EQUAL_TIME_NOTE, Work, untimed_differences
+from ...runs.curves import PERCENT_METRICS, metric_label
+from ...runs.naming import setting_label, value_words
+from ...util.errors import failure_of
+from ..ranking.design import NONE_REMAINS
+from .overview import long_table, wide_table
+from .panels import column_label, fixed_text, panels_of, positions_of
+from .pivot import (
+    Pivot,
+    format_cells,
+    measuring,
+    pivot,
+    plots_times,
+    recorded_metrics,
+    require_metrics,
+    shows_times,
+    tabulated_metric,
+)
+from .row import SEED, Group, Row, parse_numbers, swept_values
+from .selection import Selection, require_setting
+
+_DEVIATION = "Mean ± standard deviation over {} seeds."
+
+
+@dataclass(frozen=True, kw_only=True)
+class Display:
+    """Lays out the rows of a sweep. `Rows` documents its fields and its public methods."""
+
+    rows: Sequence[Row]
+    shown: Sequence[Row]
+    varied: Sequence[str]
+    groups: Mapping[tuple[str, ...], Group]
+    selection: Selection
+    split: str
+    setup: str
+    training: str
+    shortfall: str
+    is_real: bool
+    stops_at_loss: bool
+    time_to_stop: str | None
+    works: Collection[Work]
+
+    @property
+    def axis(self) -> str | None:
+        return next(iter(self._numeric_settings()), None)
+
+    def exhibits(
+        self, metrics: Sequence[str] | None, kind: str | None, x: str | None, y: str | None
+    ) -> Exhibits:
+        if kind not in (None, "heatmap"):
+            raise ValueError(f"kind is {kind!r:.200}; choose heatmap, or leave it out")
+        for axis, name in {"x": x, "y": y}.items():
+            if name is not None:
+                require_setting(axis, name, self.shown[0].values)
+        is_map = kind is not None or y is not None
+        main, known = tabulated_metric(self.rows), recorded_metrics(self.rows)
+        extras = [name for row in self.rows for name in row.extra]
+        charts: dict[str, Chart] = {}
+        tables: dict[str, Table] = {}
+
+        def stem(names: Sequence[str]) -> str:
+            return "sweep" if names == [main] else "-".join(["sweep", *names])
+
+        for text in metrics or dict.fromkeys([main, "loss", *extras]):
+            names = [text] if text in known else require_metrics(self.rows, text.split("+"))
+            if not is_map:
+                charts[stem(names)] = self.chart(*names, x=x)
+            elif len(names) == 1:
+                charts[f"{stem(names)}-heatmap"] = self._heatmap(text, x, y)
+            else:
+                raise ValueError(f"a heat map shows one metric; got {', '.join(names)}")
+            for name in names if metrics or text == main else ():
+                tables |= self.tables(name, stem([name]))
+        for name in self._main_metrics[1:]:
+            if not metrics or name == "train_loss":
+                tables |= self.tables(name, stem([name]))
+        if not (metrics or is_map) and plots_times(self.rows):
+            charts[stem(["seconds"])] = replace(
+                self.chart("seconds", x=x), title=self.title("seconds")
+            )
+        if self.selection.tuned:
+            tables["sweep-best"] = self.table()
+        swept = [setting_label(name) for name in self.rows[0].values if name != SEED]
+        return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self.training)
+
+    def printed_tables(self) -> list[Table]:
+        """Return one table per main metric, with the caption below the last."""
+        if self.selection.tuned:
+            return [self.table()]
+        *others, last = (
+            wide_table(self.shown, self.varied, name, self.title(name))
+            if len(self.varied) > 2
+            else self.tables(name, name)[name]
+            for name in self._main_metrics
+        )
+        caption = self._caption(self.groups.values(), self._main_metrics)
+        last = replace(last, note=last.note or self.with_training(caption))
+        return [*(replace(table, note="") for table in others), last]
+
+    def table(self, columns: Sequence[str] | None = None) -> Table:
+        columns = [columns] if isinstance(columns, str) else columns
+        metrics = require_metrics(self.rows, columns or self._main_metrics)
+        titles = {name: self._quantity(name) for name in metrics}
+        caption = self.with_training(self._caption(self.groups.values(), metrics))
+        return long_table(self.groups, self.varied, self.selection, titles, caption)
+
+    def tables(self, metric: str, stem: str) -> dict[str, Table]:
+        pivots, tables = self._pivots(metric), dict[str, Table]()
+        for k, grid in enumerate(pivots, 1):
+            columns = [column_label(grid, v) or metric_label(metric) for v in grid.column_values]
+            texts = format_cells(grid.groups, metric)
+            rows = [
+                [value_words(grid.rows, row)]
+                + [texts.get((row, v), "") for v in grid.column_values]
+                for row in grid.row_values
+            ]
+            title = ", ".join(filter(None, [self.title(metric), fixed_text(grid)]))
+            caption = self.with_training(self._caption(grid.groups.values(), [metric]))
+            table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
+            tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
+        return tables
+
+    def chart(self, metric: str, *others: str, x: str | None = None) -> Chart:
+        metrics, table = [metric, *others], self._pivots(metric, x)[0]
+        x_values = parse_numbers(table.row_values)
+        kind: Kind = "line" if x_values else "bar"
+        seeds = len(swept_values(self.rows).get(SEED, ()))
+        if kind == "bar" and seeds > 1 and table.columns is None and len(table.row_values) > 1:
+            kind = "paired"
+        spread = "Points are means over {} seeds, and each thin line is one seed."
+        return Chart(
+            kind=kind,
+            x=setting_label(table.rows),
+            panels=[p for name in metrics for p in self._panels(name, self._pivots(name, x))],
+            log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
+            discrete=True,
+            title=f"Final {' and '.join(map(self._quantity, metrics))}",
+            caption=self._caption(
+                table.groups.values(), metrics, spread if kind == "paired" else _DEVIATION
+            ),
+        )
+
+    def _heatmap(self, metric: str, x: str | None, y: str | None) -> Chart:
+        """Return a metric over two settings, by default numeric, with panels for the other ones."""
+        numeric = self._numeric_settings()
+        unused = iter([name for name in numeric if name not in (x, y)])
+        x, y = x or next(unused, None), y or next(unused, None)
+        if x is None or y is None:
+            raise ValueError(
+                "a heat map needs two swept settings with several numbers each, besides the seed; "
+                f"this sweep has {', '.join(numeric) or 'none'}"
+            )
+        if x == y:
+            raise ValueError(f"x and y are both {x!r:.200}; name two different settings")
+        pivots = pivot(measuring(self.shown, metric), x, y)
+        heights = positions_of(y, pivots[0].column_values)
+        panels = [
+            replace(
+                panel,
+                y=setting_label(y),
+                series=[
+                    replace(series, name=height)
+                    for series, height in zip(panel.series, heights, strict=True)
+                ],
+            )
+            for panel in self._panels(metric, pivots)
+        ]
+        caption = self._caption(pivots[0].groups.values(), [metric], "Mean over {} seeds.")
+        if any(row.error for row in self.rows):
+            caption += " In the gray cells, runs diverged or did not finish."
+        return Chart(
+            kind="heatmap",
+            x=setting_label(x),
+            panels=panels,
+            value=self._quantity(metric),
+            title=f"Final {self._quantity(metric)}",
+            caption=caption,
+        )
+
+    def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
+        return panels_of(self.rows, metric, self._quantity(metric), pivots)
+
+    def _pivots(self, metric: str, x: str | None = None) -> list[Pivot]:
+        return pivot(measuring(self.shown, metric), x or self.axis)
+
+    def _quantity(self, metric: str) -> str:
+        return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
+
+    def _caption(
+        self, groups: Collection[Group], metrics: Collection[str], spread: str = _DEVIATION
+    ) -> str:
+        """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
+        counts = {
+            sum(not failure_of(row.error).is_exception for row in group.rows) for group in groups
+        }
+        fewest, most = min(counts - {0}, default=0), max(counts)
+        seeds = f"{fewest} to {most}" if fewest < most else most
+        sentences = [self.setup, spread.format(seeds) if most > 1 else ""]
+        if "seconds" in metrics and untimed_differences(set(self.works)):
+            sentences.append(f"{EQUAL_TIME_NOTE}.")
+        if raised := sum(failure_of(row.error).is_exception for row in self.rows):
+            sentences.append(f"Unfinished: {raised} of {len(self.rows)} runs raised an exception.")
+        losses = sorted(row.get("train_loss") for row in self.rows if not row.error)
+        if self.stops_at_loss and losses:
+            ends = format_alike([Summary(losses[:1]), Summary(losses[-1:])], 3)
+            sentences.append(f"Final training loss: {' to '.join(dict.fromkeys(ends))}.")
+        total = len(self.selection.combinations)
+        if total and (count := sum(not group.rows for group in self.groups.values())):
+            sentences.append(f"No best value in {count} of {total} combinations: {NONE_REMAINS}.")
+        return " ".join(filter(None, [*sentences, self.shortfall, self.selection.note]))
+
+    def with_training(self, caption: str) -> str:
+        """Add the optimizer, batch size and schedule, which only the captions of tables have."""
+        return f"{self.setup} {self.training}".strip() + caption.removeprefix(self.setup)
+
+    def title(self, metric: str) -> str:
+        seconds = "Wall-clock seconds" if self.is_real else "Simulated seconds"
+        titles = {"seconds": seconds, "epoch": "Epochs"}
+        return titles.get(metric, f"Final {self._quantity(metric)}")
+
+    @property
+    def _main_metrics(self) -> list[str]:
+        """The metrics that get tables by default."""
+        names = [tabulated_metric(self.rows)]
+        if self.stops_at_loss and "train_loss" in recorded_metrics(self.rows):
+            names += ["loss", "train_loss"]
+        if self.is_real or shows_times(self.rows):
+            names.append("seconds")
+        names += filter(None, [self.time_to_stop, self.selection.metric])
+        return list(dict.fromkeys(names))
+
+    def _numeric_settings(self) -> list[str]:
+        return [
+            name
+            for name, values in swept_values(self.shown).items()
+            if name != SEED and len(values) > 1 and parse_numbers(values)
+        ]

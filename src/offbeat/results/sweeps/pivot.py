@@ -1,0 +1,175 @@
+"""Pivot tables of a sweep's means and standard deviations."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ...charts.summary import Summary, format_alike
+from ...experiments.metrics import GAP
+from ...runs.curves import PERCENT_METRICS, not_recorded, recorded_names
+from ...util.errors import Failure, failure_of
+from ..ranking.by_value import LEAST_TIME_RATIO
+from .row import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, grouped, swept_values
+
+
+@dataclass(frozen=True, kw_only=True)
+class Pivot:
+    """A table of groups: one row per value of a setting, one column per value of another.
+
+    Args:
+        fixed: values of the remaining settings, shared by all groups.
+        columns: name of the column setting, or None if only one setting is swept.
+        groups: groups keyed by (row value, column value); the latter is "" without columns.
+    """
+
+    fixed: Mapping[str, str]
+    rows: str
+    columns: str | None
+    row_values: Sequence[str]
+    column_values: Sequence[str]
+    groups: Mapping[tuple[str, str], Group]
+
+
+def pivot(
+    results: Sequence[Row], rows: str | None = None, columns: str | None = None
+) -> list[Pivot]:
+    """Return one table per combination of the settings other than rows, columns and seed.
+
+    Args:
+        rows: the row setting. Defaults to the first swept setting other than the seed.
+        columns: the column setting. Defaults to the next swept setting.
+
+    Raises:
+        ValueError: if `rows` or `columns` is not a swept setting.
+    """
+    swept = swept_values(results)
+    for option, name in (("rows", rows), ("columns", columns)):
+        if name is not None and name not in swept:
+            raise ValueError(
+                f"--{option} {name} is not a swept setting; choose from {', '.join(swept)}"
+            )
+    if rows is not None and rows == columns:
+        raise ValueError(f"--rows and --columns are both {rows}")
+    candidates = sorted(swept, key=lambda name: name == SEED)  # The seed is the last choice.
+    row_setting = rows or next((name for name in candidates if name != columns), None)
+    if row_setting is None:
+        raise ValueError(f"--columns {columns} leaves no swept field for the rows")
+    remaining = [name for name in candidates if name != row_setting]
+    # By default, average over the seeds rather than give each a column.
+    has_default = remaining and (remaining[0] != SEED or row_setting == SEED)
+    column_setting = columns or (remaining[0] if has_default else None)
+    fixed_settings = [name for name in swept if name not in (row_setting, column_setting, SEED)]
+    tables: dict[tuple[str, ...], dict[tuple[str, str], list[Row]]] = {}
+    for row in results:
+        table = tables.setdefault(tuple(row.values[name] for name in fixed_settings), {})
+        position = (row.values[row_setting], row.values[column_setting] if column_setting else "")
+        table.setdefault(position, []).append(row)
+    return [
+        Pivot(
+            fixed=dict(zip(fixed_settings, key, strict=True)),
+            rows=row_setting,
+            columns=column_setting,
+            row_values=swept[row_setting],
+            column_values=swept[column_setting] if column_setting else [""],
+            groups={position: Group(rows=seeds) for position, seeds in table.items()},
+        )
+        for key, table in tables.items()
+    ]
+
+
+def tabulated_metric(results: Sequence[Row]) -> str:
+    """Return the metric to tabulate: "accuracy", or "loss" for problems without accuracy."""
+    return "loss" if all(math.isnan(row.accuracy) for row in results) else "accuracy"
+
+
+def recorded_metrics(results: Sequence[Row]) -> list[str]:
+    """Return the names of all recorded metrics, with the main one first."""
+    extras = [name for row in results for name in row.extra]
+    recorded = [
+        name
+        for name in (*ROW_METRICS, *OTHER_METRICS, GAP)
+        if not all(math.isnan(row.get(name)) for row in results)
+    ]
+    return list(dict.fromkeys([tabulated_metric(results), "loss", *extras, *recorded]))
+
+
+def require_metrics(results: Sequence[Row], names: Sequence[str]) -> list[str]:
+    """Return the names under which metrics were recorded, or raise ValueError if one was not."""
+    known = recorded_metrics(results)
+    names = list(recorded_names(names, known))
+    if unknown := [name for name in names if name not in known]:
+        raise not_recorded(unknown[0], known)
+    return names
+
+
+def shows_times(results: Sequence[Row]) -> bool:
+    """Return whether times get a table, because a swept cluster or method changes them."""
+    others = [name for name in results[0].values if not name.startswith("method")]
+    by_method = any(_times_differ(group.rows) for group in grouped(results, others).values())
+    return by_method or plots_times(results)
+
+
+def plots_times(results: Sequence[Row]) -> bool:
+    """Return whether times also get a figure, because a swept cluster changes them."""
+    return any(name.startswith("cluster") for name in results[0].values) and _times_differ(results)
+
+
+def _times_differ(results: Sequence[Row]) -> bool:
+    times = [row.seconds for row in results if row.seconds > 0 and not row.error]
+    return max(times, default=0) > LEAST_TIME_RATIO * min(times, default=0)
+
+
+def measuring(results: Sequence[Row], metric: str) -> list[Row]:
+    """Copy a metric to where `pivot` looks: to `accuracy` if it is a fraction, or else `loss`."""
+    if metric in PERCENT_METRICS:
+        return [replace(row, accuracy=row.get(metric)) for row in results]
+    return [replace(row, accuracy=math.nan, loss=row.get(metric)) for row in results]
+
+
+def format_groups(table: Pivot, metric: str) -> dict[tuple[str, str], str]:
+    """Like `format_cells`, but as "96.4 ±0.7", for the terminal."""
+    texts = format_cells(table.groups, metric)
+    return {place: text.replace("± ", "±") for place, text in texts.items()}
+
+
+def format_cells(groups: Mapping[Any, Group], metric: str) -> dict[Any, str]:
+    """Format each group as "96.4 ± 0.7", "96.4 ± 0.7, missed the target" or "1 of 3 diverged".
+
+    `metric` is the one that the table's title names.
+    """
+    texts = {place: failure_text(group) for place, group in groups.items()}
+    finished = {place: group for place, group in groups.items() if not group.failed}
+    losses = [Summary(row.loss for row in group.rows) for group in finished.values()]
+    for (place, group), text in zip(finished.items(), format_alike(losses, 3), strict=True):
+        if not any(math.isnan(row.accuracy) for row in group.rows):
+            text = Summary(100 * row.accuracy for row in group.rows).text(".1f")
+        elif metric in PERCENT_METRICS:  # Only other problems in the table have an accuracy.
+            text = f"loss {text}"
+        texts[place] = ", ".join(filter(None, [text, group.shortfall]))
+    return texts
+
+
+def failure_text(group: Group) -> str:
+    """Return "diverged", "1 of 3 failed" or "stopped", or "" if no run has an error."""
+    errors = [row.error for row in group.rows if row.error is not None]
+    if (kinds := set(map(failure_of, errors))) <= {Failure.STOPPED}:
+        return "stopped" if errors else ""
+    word = "diverged" if kinds == {Failure.DIVERGED} else "failed"
+    return word if len(errors) == len(group.rows) else f"{len(errors)} of {len(group.rows)} {word}"
+
+
+def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Format a pivot table as Markdown."""
+    lines = [head, ["---"] * len(head), *rows]
+    return "".join(f"| {' | '.join(map(_escape_markdown, line))} |\n" for line in lines)
+
+
+def _escape_markdown(cell: str) -> str:
+    """Escape what Markdown would read as a column, emphasis, link, HTML or formula."""
+    # Besides | * ` $ ~ <, match "(" after "]", "_" unless it follows a letter or digit, and a
+    # backslash unless a space follows it.
+    return re.sub(r"[|*`$~<]|(?<=\])\(|(?<![^\W_])_|\\(?! )", r"\\\g<0>", cell)

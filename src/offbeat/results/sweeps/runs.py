@@ -1,0 +1,88 @@
+"""The runs of a sweep, which stay on disk until they are used."""
+
+from __future__ import annotations
+
+import pickle
+import shutil
+import tempfile
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+
+from ...experiments.experiment import Experiment
+from ...experiments.model_state import unsavable_entry
+from ...runs.origins import Origin, set_origin
+from ...runs.run import Run, load_run, load_run_of
+
+_BUFFERS_FILE = "buffers.pickle"
+"""Buffers that a run cannot save. Only a sweep's own, private directory may have this file."""
+
+
+def save_temporarily(run: Run, folder: Path) -> None:
+    """Save a run of a sweep without a directory, whatever its model's `state_dict` holds."""
+    if unsavable_entry(run.buffers):
+        (folder / _BUFFERS_FILE).write_bytes(cloudpickle.dumps(run.buffers))
+        run.buffers = {}
+    run.save(folder)
+
+
+class SweepRuns(Sequence[Run]):
+    """A sequence that loads a run at each access.
+
+    Without a `directory`, the runs are in a temporary one, which is deleted with this object.
+    """
+
+    origins: Mapping[str, Origin] = {}
+    """The origin of each run, by the name of its cell."""
+
+    def __init__(self, directory: Path | str | None) -> None:
+        self.is_temporary = directory is None
+        self.directory = Path(tempfile.mkdtemp("-sweep") if directory is None else directory)
+        if self.is_temporary:
+            weakref.finalize(self, shutil.rmtree, self.directory, ignore_errors=True)
+        self.folders: list[Path] = []
+        self._experiments: dict[Path, Experiment | None] = {}
+        self._whole: SweepRuns | None = None  # Keeps the temporary directory of a part alive.
+
+    def add(self, folder: Path, experiment: Experiment | None) -> None:
+        """Append the run in a cell's folder, if it has one."""
+        if (folder / "run.json").is_file():
+            self.folders.append(folder.absolute())
+            self._experiments[folder.absolute()] = experiment
+
+    def of_cells(self, names: Iterable[str]) -> SweepRuns:
+        """Return the runs of these cells, in this order."""
+        by_name = {folder.name: folder for folder in self.folders}
+        part = SweepRuns(self.directory)
+        part.folders = [by_name[name] for name in names if name in by_name]
+        part.is_temporary, part._experiments = self.is_temporary, self._experiments
+        part._whole, part.origins = self, self.origins
+        return part
+
+    def __len__(self) -> int:
+        return len(self.folders)
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return [self[k] for k in range(len(self))[index]]
+        folder = self.folders[index]
+        if self.is_temporary and not folder.exists():
+            raise ValueError(
+                "this sweep's runs were deleted, since it was light or this is a copy of its "
+                "result; to keep them, pass directory= and light=False to run_sweep"
+            )
+        experiment = self._experiments.get(folder)
+        run = load_run(folder) if experiment is None else load_run_of(experiment, folder)
+        if self.is_temporary and (folder / _BUFFERS_FILE).exists():
+            run.buffers = pickle.loads((folder / _BUFFERS_FILE).read_bytes())
+        set_origin(run, self.origins.get(folder.name))
+        return run
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_experiments": {}}  # A problem may be large, or hold a lambda.
+
+    def __repr__(self) -> str:
+        return f"<{len(self)} runs of a sweep, loaded on demand>"

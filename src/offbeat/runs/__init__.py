@@ -1,0 +1,4 @@
+"""The result of one run: its metrics, files, outcome, notes and name.
+
+Start with `run.py`.
+"""

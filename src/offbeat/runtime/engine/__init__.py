@@ -1,1 +1,0 @@
-"""The coroutine scheduler that all runtimes share."""

@@ -1,1 +1,0 @@
-"""Journals of real processes, and the executors that replay them."""

@@ -1,1 +1,0 @@
-"""How the processes of a job find and authenticate each other: launchers, stores, credentials."""

@@ -1,0 +1,4 @@
+"""The deterministic simulator and its network model.
+
+Start with `simulation.py`.
+"""

@@ -1,0 +1,92 @@
+"""When a simulation evaluates its model.
+
+By default that is 30 times after the start. If the user's own model is costly to evaluate, it is
+less often. A run that stops at a training loss also evaluates early, since it may use little of its
+budget.
+
+The cost follows from the sizes of the model and the data, so the schedule is the same on every
+machine. Built-in problems, studies, runs that stop at an accuracy and the final runs of a
+comparison keep all their evaluations.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from ..experiments.experiment import Experiment
+from ..experiments.metrics import Metrics
+from ..training.evaluation import Evaluation
+
+MAX_RATIO = 3
+"""The most evaluated samples per trained sample. A gradient costs about three forward passes."""
+MIN_COUNT, USUAL_COUNT = 5, 30
+"""The least and the usual number of evaluations after the start."""
+SMALL_WORK = 1.5e11
+"""The multiplications that one core performs in about two seconds."""
+
+
+def next_evaluation(experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics]) -> int:
+    """Return the sample count at which the evaluation after `rows` is due."""
+    budget, samples, cost = experiment.budget, rows[-1].samples, evaluation.samples
+    due = samples + experiment.evaluation_interval
+    if not evaluation.policy.adapts_schedule:
+        return due
+    if (count := _reduced_count(experiment, evaluation, rows[-1])) is not None:
+        remaining = _expected_samples(experiment, rows[-1]) - samples
+        due = max(due, samples + remaining / max(1, count + 1 - len(rows)))
+    if budget.train_loss is not None:
+        first = 2 * experiment.batch_size * experiment.cluster.workers
+        if not _is_small(evaluation):  # Wait until training has cost as much as an evaluation.
+            first = max(first, cost / MAX_RATIO)
+        due = min(due, max(first, 2 * samples))
+    may_end_anytime = budget.train_loss is not None or budget.seconds is not None
+    if may_end_anytime and len(rows) >= MIN_COUNT and not _is_small(evaluation):
+        due = max(due, (len(rows) + 2) * cost / MAX_RATIO)  # The next and the final one must fit.
+    return math.ceil(due)
+
+
+def schedule_notes(
+    experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics]
+) -> list[str]:
+    """Return a note if a run has fewer evaluations than usual."""
+    if not rows:
+        return []
+    count = len(rows) - 1
+    trained = rows[-1].samples
+    has_fewer = count < min(USUAL_COUNT, trained // experiment.evaluation_interval)
+    may_be_reduced = has_fewer and evaluation.policy.adapts_schedule
+    if may_be_reduced and _reduced_count(experiment, evaluation, rows[-1]):
+        return [
+            f"evaluation: the curve has only {len(rows)} points, because each takes "
+            f"{evaluation.samples:,} samples; set evaluate_every for more"
+        ]
+    is_guessed = experiment.evaluate_every is None and experiment.sample_budget is None
+    if is_guessed and count < USUAL_COUNT / 3 and trained >= USUAL_COUNT * experiment.batch_size:
+        return [
+            f"evaluation: the curve has only {len(rows)} points, because the run took few steps "
+            "within its time limit; set evaluate_every for more"
+        ]
+    return []
+
+
+def _is_small(evaluation: Evaluation) -> bool:
+    return not evaluation.exceeds(USUAL_COUNT * evaluation.samples, SMALL_WORK)
+
+
+def _reduced_count(experiment: Experiment, evaluation: Evaluation, last: Metrics) -> int | None:
+    """Return the number of evaluations after the start, or None if the usual are affordable."""
+    total = _expected_samples(experiment, last)
+    allowed = MAX_RATIO * total - evaluation.one_time_samples
+    count = max(MIN_COUNT, int(allowed / evaluation.samples) - 1)
+    is_usual = count >= total // experiment.evaluation_interval or _is_small(evaluation)
+    return None if is_usual else count
+
+
+def _expected_samples(experiment: Experiment, last: Metrics) -> float:
+    """Return the samples of the whole budget. A time limit is extrapolated, and starts at 0."""
+    total, seconds = experiment.gradients * experiment.batch_size, experiment.budget.seconds
+    if seconds is None:
+        return total
+    total = min(total, last.samples * seconds / last.seconds) if last.seconds else 0
+    return total if math.isfinite(total) else 0

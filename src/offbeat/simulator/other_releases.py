@@ -1,0 +1,122 @@
+"""Check that a run which another release saved can stand beside the runs of this one."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from statistics import fmean, stdev
+
+import torch
+
+from ..experiments.experiment import Experiment
+from ..experiments.identity.inputs import distinct_parts
+from ..experiments.identity.reachable import keeping_generators
+from ..migrations.runs import is_from_other_release
+from ..problems.evaluation import evaluate_model
+from ..python_state.instances import leaving_no_state
+from ..runs.earlier_runs import read_record
+from ..runs.files import read_run
+from ..runs.run import Run
+from ..training.determinism import seeded
+from ..util.devices import using_threads
+from .isolation import outside_callers_modes
+from .probe import HALF_ROUNDING, ROUNDING
+
+DRAWS = 8
+"""The evaluations that measure how much a random loss varies."""
+DEVIATIONS = 8
+"""The standard deviations by which a random loss may differ from their mean."""
+
+
+def failed_under_other_release(folder: Path) -> bool:
+    """Return whether a saved run failed, perhaps through a fault that this release lacks."""
+    record = read_record(folder)
+    return bool(record.get("error")) and is_from_other_release(record)
+
+
+def has_model_of_other_release(folder: Path) -> bool:
+    """Return whether a folder has a run that another release finished without an error."""
+    record = read_record(folder)
+    return bool(record) and not record.get("error") and is_from_other_release(record)
+
+
+def changed_model(runs: Iterable[tuple[Path, Experiment]]) -> str | None:
+    """Apply `changed_metric` to one model of another release for each problem of these runs."""
+    by_problem: dict[int, tuple[Path, Experiment]] = {}
+    for folder, experiment in runs:
+        if id(experiment.problem) not in by_problem and has_model_of_other_release(folder):
+            by_problem[id(experiment.problem)] = folder, experiment
+    problems = distinct_parts({"problem": each.problem} for _, each in by_problem.values())
+    changes = (changed_metric(*by_problem[id(problem)]) for _, problem in problems)
+    return next(filter(None, changes), None)
+
+
+def changed_metric(folder: Path, experiment: Experiment) -> str | None:
+    """Evaluate a saved model again, and describe a final metric that it no longer gives.
+
+    Raises:
+        ValueError: if the model cannot be evaluated.
+    """
+    try:
+        run = Run(**read_run(folder, with_trace=False))
+    except ValueError:  # A damaged run trains again anyway.
+        return None
+    size = run.description.batch_size  # A comparison may have tuned it.
+    run.experiment = experiment
+    evaluate = functools.cache(functools.partial(_final_metrics, run, size))
+    try:
+        metrics = evaluate(0)
+    except Exception as error:  # The user's code may raise anything.
+        raise ValueError(
+            f"cannot check the model in {folder} ({type(error).__name__}: {error}); restore the "
+            "code and data that trained it, or choose another directory"
+        ) from error
+    is_precise = run.vector.itemsize >= 4 and torch.device(experiment.device).type == "cpu"
+    tolerance = ROUNDING if is_precise else HALF_ROUNDING
+    initial = run.metrics[0].as_dict()
+    for name, saved in run.metrics[-1].as_dict().items():
+        if name not in metrics or not math.isfinite(saved):
+            continue
+        # A metric near zero is mostly rounding, so the initial one gives a smallest scale.
+        allowed = tolerance * max(abs(saved), 1e-3 * abs(initial[name]))
+        now = differing_loss(lambda draw, name=name: evaluate(draw)[name], saved, allowed)
+        # Of a random evaluation, only the loss counts: an accuracy can repeat by chance.
+        if now is not None and (name == "loss" or evaluate(1)["loss"] == metrics["loss"]):
+            return f"the model in {folder} now has {name} {now:.5g} instead of {saved:.5g}"
+    return None
+
+
+@outside_callers_modes()
+def _final_metrics(run: Run, batch_size: int | None, draw: int) -> dict[str, float]:
+    experiment = run.experiment
+    problem = experiment.problem
+    device = torch.device(experiment.device)
+    with (
+        keeping_generators(experiment),
+        using_threads(experiment.threads),
+        leaving_no_state(problem, None, device, run._python_state),
+    ):
+        models = run._models(device)
+        model = models.trained(run.state_dict, run._frozen, python_state=run._python_state)
+        samples = getattr(problem.data(), experiment.evaluate_on).to(device)
+        size = None if batch_size == problem.batch_size else batch_size
+        with seeded(experiment.seed + draw, device):
+            return evaluate_model(problem, model, samples, size)
+
+
+def differing_loss(
+    evaluate: Callable[[int], float], recorded: float, allowed: float
+) -> float | None:
+    """Return the mean of `evaluate(seed)`, or None if rounding or chance explains `recorded`."""
+    losses: list[float] = []
+    for seed in range(DRAWS):
+        loss = evaluate(seed)
+        if abs(loss - recorded) <= allowed:
+            return None
+        if not math.isfinite(loss) or losses == [loss]:  # The loss is not random.
+            return loss
+        losses.append(loss)
+    mean = fmean(losses)
+    return mean if abs(mean - recorded) > allowed + DEVIATIONS * stdev(losses) else None

@@ -1,0 +1,107 @@
+"""Keep the probes in a record of inputs, and match a later call with them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from ..experiments.experiment import Experiment
+from ..experiments.identity.input_record import InputRecord, record_inputs, settings_checksum
+from ..experiments.overrides import replaced
+from .kept_variables import keeping_variables
+from .probe import Probe, changed_beginning, probe
+
+_NUMBER = re.compile(r"-?\d+(\.\d+)?(e[-+]?\d+)?")
+
+
+class Variant(NamedTuple):
+    """An experiment among those of a grid. One probe stands for all that have the same name."""
+
+    experiment: Experiment
+    name: str = ""
+    numbers: Mapping[str, str] = {}
+    """The settings in which it differs from the others of its name, as text."""
+
+
+class _SavedProbe(Probe):
+    name: str
+    numbers: dict[str, str]
+    settings: int
+
+
+def shares_probe(setting: str, text: str) -> bool:
+    """Return whether a value is a mere number. One of the problem's may select other data."""
+    return bool(_NUMBER.fullmatch(text)) and not setting.startswith("problem.")
+
+
+def swept_variant(experiment: Experiment, values: Mapping[str, str]) -> Variant:
+    """Name a cell by its values other than numbers."""
+    numbers = {key: text for key, text in values.items() if shares_probe(key, text)}
+    name = ", ".join(f"{key}={text}" for key, text in values.items() if key not in numbers)
+    return Variant(experiment, name, numbers)
+
+
+def record_with_probe(experiment: Experiment) -> InputRecord:
+    """Return the record of inputs of a single run, with its probe."""
+    return check_probes(record_inputs([experiment]), [Variant(experiment)])[0]
+
+
+def check_probes(
+    record: InputRecord, variants: Iterable[Variant]
+) -> tuple[InputRecord, str | None]:
+    """Return the record with any new probes, and what has changed since its saved ones.
+
+    Take the checksums first, since training may change the variables of the user's code.
+    """
+    by_name: dict[str, list[Variant]] = {}
+    for variant in variants:
+        by_name.setdefault(variant.name, []).append(variant)
+    probes: list[_SavedProbe] = list(record.get("probes", ()))
+    for name, members in by_name.items():
+        saved = [old for old in probes if old["name"] == name]
+        for experiment, _, numbers in _probed_before(saved, members) or members[:1]:
+            settings = _checksum(experiment)
+            with keeping_variables(experiment):
+                now = probe(experiment)
+                if now is None:
+                    continue
+                # Another release may describe the same settings in other words.
+                olds = [
+                    old
+                    for old in saved
+                    if old["numbers"] == numbers
+                    and (old["settings"] == settings or old["machine"] != now["machine"])
+                ]
+                change = changed_beginning(olds, now, experiment)
+            if change:
+                subject = f" of {name}" if name else ""
+                return record, f"a file, library or variable changed the {change}{subject}"
+            if all(old["machine"] != now["machine"] for old in olds):
+                entry = _SavedProbe(name=name, numbers=dict(numbers), settings=settings, **now)
+                probes.append(entry)
+    return record | {"probes": probes}, None
+
+
+def _probed_before(saved: Sequence[_SavedProbe], members: Sequence[Variant]) -> list[Variant]:
+    """Return the variants of the saved probes, also those whose numbers this call leaves out."""
+    found: dict[str, Variant] = {}
+    for old in saved:
+        numbers = old["numbers"]
+        variant = next((member for member in members if member.numbers == numbers), None)
+        if variant is None:
+            with suppress(TypeError, ValueError):  # They do not suit this call's other values.
+                changes = {key: json.loads(text) for key, text in numbers.items()}
+                rebuilt = replaced(members[0].experiment, changes)
+                if _checksum(rebuilt) == old["settings"]:
+                    variant = Variant(rebuilt, old["name"], numbers)
+        if variant is not None:
+            found[repr(numbers)] = variant
+    return list(found.values())
+
+
+def _checksum(experiment: Experiment) -> int:
+    return settings_checksum(replace(experiment, seed=0, track=(), evaluator="serial"))

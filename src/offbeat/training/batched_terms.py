@@ -1,0 +1,38 @@
+"""An `Objective`'s noise and a problem's penalty, as the `vmap` backend and replicas need them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call
+
+from ..problems.supervised import Penalty
+from .determinism import fork_generators
+from .gradient_backends import PendingGradient, seed_generators
+
+
+def noise_of(jobs: Sequence[PendingGradient], draw: Callable[[], Tensor]) -> list[Tensor]:
+    """Return the noise that the serial backend would draw, and set each `generator_state`."""
+    noise, device = list[Tensor](), jobs[0].snapshot.device
+    with fork_generators(device):
+        for job in jobs:
+            seed_generators(job.seed, device)
+            noise.append(draw())
+            job.generator_state = torch.get_rng_state() if device.type == "cpu" else None
+    return noise
+
+
+class FunctionalPenalty(nn.Module):
+    """Computes a model's penalty at other parameters. `functional_call` needs a module for that."""
+
+    def __init__(self, model: nn.Module, penalty: Penalty) -> None:
+        super().__init__()
+        self.model, self.penalty = model, penalty
+
+    def forward(self) -> Tensor:
+        return self.penalty(self.model)
+
+    def at(self, parameters: Mapping[str, Tensor]) -> Tensor:
+        return functional_call(self, {f"model.{name}": p for name, p in parameters.items()})

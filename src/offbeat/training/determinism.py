@@ -1,0 +1,79 @@
+"""Reproducible computation, without changing the caller's settings."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+
+import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils import deterministic
+
+from ..problems.seeding import GlobalRandomState
+from ..util.devices import AUTOCAST_DTYPES
+from .gradient_backends import seed_generators
+
+
+def fork_generators(device: torch.device) -> AbstractContextManager[None]:
+    """Restore the generators of the CPU and of `device` after the `with` block."""
+    if device.type == "cpu":
+        return torch.random.fork_rng(devices=[])
+    return torch.random.fork_rng(devices=[device], device_type=device.type)
+
+
+@contextmanager
+def seeded(seed: int, device: torch.device) -> Generator[None]:
+    """Seed the global generators of torch, NumPy and `random` for the `with` block only."""
+    with fork_generators(device), GlobalRandomState(seed).active(advance=False):
+        seed_generators(seed, device)
+        yield
+
+
+@contextmanager
+def plain_modes(dtype: torch.dtype) -> Generator[None]:
+    """Leave the caller's `no_grad`, `inference_mode` and `autocast`, and set the default dtype."""
+    with torch.inference_mode(False), torch.enable_grad(), ExitStack() as stack:
+        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+        torch.set_default_dtype(dtype)
+        for kind in filter(torch.is_autocast_enabled, AUTOCAST_DTYPES):
+            stack.callback(torch.set_autocast_enabled, kind, True)
+            torch.set_autocast_enabled(kind, False)
+            stack.callback(torch.set_autocast_dtype, kind, torch.get_autocast_dtype(kind))
+            torch.set_autocast_dtype(kind, AUTOCAST_DTYPES[kind])
+        # Only the outermost autocast block clears the cache of cast weights. If the model has a
+        # block of its own, that one must be the outermost, or the model would keep its old weights.
+        torch.autocast_increment_nesting()
+        while torch.autocast_decrement_nesting() > 0:
+            stack.callback(torch.autocast_increment_nesting)
+        yield
+
+
+def configure_cublas(device: str) -> None:
+    """Select a reproducible cuBLAS workspace. Must precede the first matrix product."""
+    if torch.device(device).type == "cuda":
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+
+
+@contextmanager
+def deterministic_kernels(device: str) -> Generator[None]:
+    """Use an accelerator's deterministic kernels, and restore its generator afterwards.
+
+    PyTorch warns about operators that have no such kernel, unless the caller has asked for errors.
+    """
+    with ExitStack() as stack:
+        if torch.device(device).type != "cpu":
+            stack.enter_context(fork_generators(torch.device(device)))
+            mode = torch.get_deterministic_debug_mode()
+            stack.callback(torch.set_deterministic_debug_mode, mode)
+            torch.set_deterministic_debug_mode(mode or "warn")
+            if torch.is_deterministic_algorithms_warn_only_enabled():
+                # The backward pass of fused attention is deterministic only in strict mode.
+                stack.enter_context(sdpa_kernel(SDPBackend.MATH))
+            for module, flag in (
+                (torch.backends.cudnn, "benchmark"),
+                (deterministic, "fill_uninitialized_memory"),  # An extra pass over each buffer.
+            ):
+                stack.callback(setattr, module, flag, getattr(module, flag))
+                setattr(module, flag, False)
+        yield

@@ -1,0 +1,111 @@
+"""Gradient backend for `full_batch`, under which each gradient covers a worker's whole shard."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from ..problems import Problem, Samples, call_model
+from ..problems.evaluation import evaluation_batch_size
+from ..problems.means import CHECKED_BATCHES, CountedBatches, batch_dependence, batch_mean
+from ..problems.seeding import GlobalRandomState
+from ..problems.supervised import penalty_of
+from ..tensors.batch_norm import is_batch_norm
+from ..tensors.fast_paths import gradients
+from ..tensors.missing import mark_missing, marked_gradients, missing_parameters
+from ..util.torch_private import Dropout
+from .determinism import fork_generators
+from .gradient_backends import (
+    EvaluationBuffer,
+    Evaluator,
+    PendingGradient,
+    seed_generators,
+    seed_python_generators,
+)
+from .loading import BatchLoader
+from .thread_checks import MAX_SAVED_BYTES, saved_sizes
+
+
+def chunk_size(
+    problem: Problem, module: nn.Module, train: Samples, shard_size: int
+) -> tuple[int, str | None]:
+    """Return the samples per forward pass, and a note if the gradient depends on that number.
+
+    If it does, as with batch norm, a whole shard is computed in one pass if its activations fit in
+    1 GiB, and there is no note. Do not train `module` afterwards, because its dropout may be
+    turned off.
+    """
+    with fork_generators(next(module.parameters()).device), GlobalRandomState(0).active():
+        size = max(problem.batch_size, evaluation_batch_size(problem, module, train))
+        if size >= shard_size:
+            return size, None
+        subset = train.sample(CHECKED_BATCHES * size)
+        saved_bytes = sum(
+            n * itemsize for n, itemsize in saved_sizes(module, next(subset.batches(size)))
+        )
+        for layer in module.modules():
+            if isinstance(layer, Dropout):
+                layer.eval()  # Random losses could not be compared.
+        if any(is_batch_norm(layer) and layer.training for layer in module.modules()):
+            reason = "batch norm normalizes each chunk separately"
+        else:
+            reason = batch_dependence(module, problem.loss, CountedBatches.read(subset, size))
+    if reason is None:
+        return size, None
+    # Use one pass if the activations of a whole shard, extrapolated from one chunk, fit.
+    if saved_bytes * shard_size <= MAX_SAVED_BYTES * size:
+        return shard_size, None
+    return size, f"full_batch: the gradient depends on its chunks of {size:,} samples: {reason}"
+
+
+class FullBatchEvaluator(Evaluator):
+    """Accumulates each gradient over chunks of `chunk_size` samples, to bound memory.
+
+    See `ExperimentSetup` for `marks`.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        problem: Problem,
+        loader: BatchLoader,
+        chunk_size: int,
+        *,
+        marks: bool = False,
+    ) -> None:
+        self._gradients = marked_gradients if marks else gradients
+        self._marks = marks
+        self._buffer = EvaluationBuffer(module)
+        self._problem = problem
+        self._loader = loader
+        self._chunk_size = chunk_size
+
+    def answer(self, job: PendingGradient) -> None:
+        """Set the job's gradient and loss to running weighted means over the chunks."""
+        buffer = self._buffer
+        buffer.hold(job.snapshot)
+        seed_generators(job.seed, job.snapshot.device)
+        seed_python_generators(job.seed)
+        penalty = penalty_of(self._problem)
+        dtype = torch.promote_types(job.snapshot.dtype, torch.float32)
+        mean, total_weight, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
+        # The parameters that no chunk has used so far. They are marked, so that steps skip them.
+        missing = set(range(len(buffer.parameters)) if self._marks else ())
+        # Split evenly, because batch norm cannot handle a last chunk of one sample.
+        for chunk in job.indices.tensor_split(-(-len(job.indices) // self._chunk_size)):
+            inputs, targets = self._loader.read(chunk, int(torch.randint(1 << 62, ())))
+            outputs = call_model(buffer.module, inputs)
+            chunk_loss = batch_mean(self._problem.loss, outputs, targets, len(chunk))
+            if chunk_loss is not None and chunk_loss.weight:
+                loss, weight = chunk_loss.value, chunk_loss.weight
+                if penalty is not None:  # The mean over the chunks counts it once.
+                    loss = loss + penalty(buffer.module)
+                total_weight += weight
+                gradient = buffer.layout.flatten(self._gradients(loss, buffer.parameters))
+                if missing:
+                    missing.intersection_update(missing_parameters(gradient, buffer.layout))
+                mean.lerp_(gradient.to(dtype), weight / total_weight)
+                job.loss += (loss.item() - job.loss) * weight / total_weight
+        for index in missing:
+            mark_missing(mean[buffer.layout.spans[index]])
+        job.vector = mean.to(job.snapshot.dtype)

@@ -1,0 +1,455 @@
+"""Serial and thread-pool gradient backends.
+
+A backend (`Evaluator`) computes the gradient of a minibatch at a *snapshot*, which is a flat vector
+of parameters. The simulator submits a job with `ask` when a worker requests a gradient, and calls
+`answer` when the result is due. `vmap.py` has a third backend.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import nullcontext
+from dataclasses import dataclass
+from operator import attrgetter
+from queue import SimpleQueue
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from ..problems import Samples, call_model
+from ..problems.batch import Batch, map_tensors
+from ..problems.seeding import GlobalRandomState
+from ..problems.supervised import Penalty
+from ..tensors.fast_paths import gradients
+from ..tensors.missing import marked_gradients
+from ..tensors.parameters import (
+    ALIGNMENT,
+    COPIED,
+    Layout,
+    PiecewiseVector,
+    Values,
+    trained_parameters,
+    with_own_storage,
+)
+from ..tensors.vectors import LARGE
+from ..util.errors import RunError
+from ..util.random_state import comparable_random_state
+from ..util.torch_private import Convolution, has_gradient_hooks
+from .proof import Proof
+from .thread_checks import global_generator_forbidden, is_compiled
+from .thread_kernels import kernels_available, thread_kernels
+
+Loss = Callable[[Tensor, Tensor], Tensor]
+EvaluatorName = Literal["serial", "vmap", "pool"]
+BIND_BYTES = 1 << 15
+"""The number of bytes that take as long to copy as one parameter takes to bind to a vector."""
+_is_sparse = attrgetter("is_sparse")
+
+
+class EvaluatorError(RunError):
+    """A gradient backend cannot compute this model's gradients."""
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class PendingGradient:
+    """A gradient to compute, or "job". Its snapshot, samples and seed determine the result."""
+
+    snapshot: Tensor  # (d,)
+    samples: Tensor | NDArray[np.int64]
+    """`indices` as given. Arrays are much cheaper to create and stack than tensors."""
+    seed: int
+    batch: Batch | None = None
+    """The samples, if they had to be loaded or augmented."""
+    vector: Values | None = None
+    """The gradient, once it has been computed."""
+    loss: float = math.nan
+    known_finite: bool = False
+    """Whether the backend has already found the gradient to be finite."""
+    generator_state: Tensor | None = None
+    """The CPU generator's state after the noise of an `Objective`, if the backend kept it."""
+
+    @property
+    def indices(self) -> Tensor:
+        """The indices (b,) of the training samples."""
+        samples = self.samples
+        return torch.from_numpy(samples) if isinstance(samples, np.ndarray) else samples
+
+
+def read_losses(jobs: Sequence[PendingGradient], losses: Tensor, checks: Tensor) -> None:
+    """Set each job's `loss` and `known_finite`, with a single transfer from the accelerator.
+
+    `checks` (k,) holds each gradient's sum or norm. If that is finite, so is the gradient.
+    """
+    rows = torch.stack([losses.detach(), checks.isfinite().to(losses)], dim=1).tolist()
+    for job, (loss, finite) in zip(jobs, rows, strict=False):
+        job.loss, job.known_finite = loss, bool(finite)
+
+
+def seed_generators(seed: int, device: torch.device) -> None:
+    """Seed the generators of the CPU and of `device`, in about a microsecond.
+
+    `torch.manual_seed` takes nearly a millisecond, because it records a stack trace for each kind
+    of accelerator that is not in use.
+    """
+    torch.default_generator.manual_seed(seed)
+    if device.type != "cpu":
+        accelerator: Any = torch.get_device_module(device)
+        getattr(accelerator, "manual_seed_all", accelerator.manual_seed)(seed)
+
+
+def seed_python_generators(seed: int) -> None:
+    """Seed NumPy and `random`. This is too slow to do for gradients that do not use them."""
+    random.seed(seed)
+    np.random.seed(random.getrandbits(32))
+
+
+class EvaluationBuffer:
+    """A module whose parameters lie in one flat tensor, into which snapshots are loaded.
+
+    `load` copies a vector, which may then change between the forward and the backward pass. `hold`
+    uses an unchanging snapshot in place, if that is cheaper than a copy.
+
+    Each parameter begins its own storage, unless the code `is_proved`, and so cannot tell.
+    """
+
+    def __init__(self, module: nn.Module, *, is_proved: bool = False) -> None:
+        self._is_proved = is_proved
+        self.module = module
+        self.layout = Layout.of(module)
+        self.parameters = [parameter for _, parameter in trained_parameters(module)]
+        self.flat = torch.cat([p.detach().reshape(-1) for p in self.parameters])
+        self._bound = self._last_copied = torch.empty(0)
+        self._copies: list[tuple[Tensor, Tensor]] = []
+        """The parameters that cannot share the flat tensor's memory, each with its part of it."""
+        self._bind(self.flat)
+        self.release()
+
+    def hold(self, snapshot: Tensor, *, again: bool = False) -> None:
+        """Set the module's parameters to `snapshot` (d,), which must not change while in use.
+
+        Args:
+            again: whether the same tensor will also be held in the next steps. This is assumed if
+                it was passed last time.
+        """
+        if snapshot is self._bound:
+            self._update_copies()
+            return
+        again = again or snapshot is self._last_copied
+        can_bind = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
+        is_costly = snapshot.nbytes > min(COPIED, BIND_BYTES * len(self.parameters))
+        if (again or is_costly) and can_bind and snapshot.is_contiguous():
+            self._bind(snapshot)
+        else:
+            self.load(snapshot)
+            self._last_copied = snapshot
+
+    def load(self, vector: Tensor) -> None:
+        """Copy `vector` (d,) into the module's parameters."""
+        if not self.flat.is_contiguous():  # `release` replaced it with an expanded scalar.
+            self.flat = self.flat.new_empty(self.flat.shape)
+        self._bind(self.flat)
+        self.flat.copy_(vector)
+        self._update_copies()
+
+    def release(self) -> None:
+        """Free a large module's parameters, which are undefined until the next `hold` or `load`."""
+        if self.flat.nbytes >= LARGE:
+            self.flat = self._last_copied = self.flat.new_zeros(1).expand_as(self.flat)
+            self._bind(self.flat)
+
+    def _bind(self, flat: Tensor) -> None:
+        """Make the module's parameters use the memory of `flat`."""
+        if flat is self._bound:
+            return
+        self._bound = flat
+        self._copies = []
+        uses_views = self._is_proved or not flat.is_contiguous()  # See `release`.
+        parts = flat.split_with_sizes(self.layout.sizes)
+        for parameter, part in zip(self.parameters, parts, strict=True):
+            view = part if parameter.ndim == 1 else part.view(parameter.shape)
+            data = view if uses_views else with_own_storage(view)
+            parameter.data = data
+            if data is not view and data.data_ptr() != view.data_ptr():
+                self._copies.append((data, view))
+
+    def _update_copies(self) -> None:
+        for data, view in self._copies:
+            data.copy_(view)
+
+
+class Evaluator(ABC):
+    """A gradient backend. It may compute a job at any time between `ask` and `answer`."""
+
+    copies_snapshots = False
+    """Whether a job's snapshot may change once `ask` has returned."""
+    draw_noise: Callable[[], Tensor] | None = None
+    """Draws the noise of an `Objective`, if the backend passes that to the model."""
+
+    def ask(self, job: PendingGradient) -> None:
+        """Submit a job whose result will be needed."""
+
+    def drop(self, job: PendingGradient) -> None:
+        """Cancel a submitted job."""
+
+    @abstractmethod
+    def answer(self, job: PendingGradient) -> None:
+        """Set `vector` and `loss` of a submitted job."""
+
+    def close(self) -> None:
+        """Release the backend's resources."""
+
+
+class SerialEvaluator(Evaluator):
+    """Computes gradients one at a time, like a plain training loop.
+
+    Args:
+        new: an allocator such as `torch.empty_like`. If it is given, a large gradient stays one
+            read-only tensor per parameter, and is flattened into new memory only when needed.
+        marks: whether to mark the gradients of unused parameters as missing.
+        penalty: a function of the module to add to the loss.
+        seeds_python: whether to also seed NumPy and `random` for each gradient.
+        is_proved: see `EvaluationBuffer`.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        loss: Loss,
+        train: Samples,
+        new: Callable[[Tensor], Tensor] | None = None,
+        *,
+        marks: bool = False,
+        penalty: Penalty | None = None,
+        seeds_python: bool = False,
+        is_proved: bool = False,
+    ) -> None:
+        self._penalty = penalty
+        self._seeds_python = seeds_python
+        self._gradients = marked_gradients if marks else gradients
+        self.buffer = EvaluationBuffer(module, is_proved=is_proved)
+        self._loss = loss
+        self._train = train
+        self._allocate = new
+
+    def answer(self, job: PendingGradient) -> None:
+        # Seed the global generators, so that dropout and any other sampling is reproducible.
+        seed_generators(job.seed, job.snapshot.device)
+        if self._seeds_python:
+            seed_python_generators(job.seed)
+        self.evaluate_unseeded(job)
+
+    def evaluate_unseeded(self, job: PendingGradient) -> None:
+        self.buffer.hold(job.snapshot)
+        inputs, targets = job.batch or self._train.batch(job.indices)
+        loss = self._loss(call_model(self.buffer.module, inputs), targets)
+        if self._penalty is not None:
+            loss = loss + self._penalty(self.buffer.module)
+        tensors = self._gradients(loss, self.buffer.parameters)
+        layout, new = self.buffer.layout, self._allocate
+        if job.snapshot.dtype != self.buffer.flat.dtype:
+            tensors, new = [gradient.to(job.snapshot.dtype) for gradient in tensors], None
+        if any(map(_is_sparse, tensors)):
+            job.vector = layout.flatten_sparse(tensors)
+        elif new is None or self.buffer.flat.nbytes <= COPIED:
+            job.vector = layout.flatten(tensors)
+        else:
+            pieces = PiecewiseVector(
+                layout=layout, tensors=tensors, new=lambda: new(self.buffer.flat)
+            )
+            job.vector = pieces if pieces.is_directly_usable else pieces.dense()
+        if loss.is_cpu or any(map(_is_sparse, tensors)):
+            job.loss = loss.item()
+        else:
+            read_losses([job], loss.view(1), nn.utils.get_total_norm(tensors).view(1))
+
+
+class PoolEvaluator(Evaluator):
+    """Computes gradients concurrently with the simulation, with one module per thread.
+
+    Results are bitwise identical to those of `SerialEvaluator` on one core, including dropout
+    masks. If the model turns out to depend on process-wide random state, as under activation
+    checkpointing, its gradients are computed one at a time. So are they, including those that
+    threads have begun, once a value that `proof` read has changed.
+    """
+
+    def __init__(
+        self,
+        make_module: Callable[[], nn.Module],
+        loss: Loss,
+        train: Samples,
+        threads: int,
+        *,
+        marks: bool = False,
+        penalty: Penalty | None = None,
+        proof: Proof | None = None,
+        is_proved: bool = False,
+    ) -> None:
+        self._proof = proof
+        self._make_evaluator = lambda: SerialEvaluator(
+            make_module(), loss, train, marks=marks, penalty=penalty, is_proved=is_proved
+        )
+        self._threads = threads
+        self._idle_evaluators: SimpleQueue[SerialEvaluator] = SimpleQueue()
+        self._idle_evaluators.put(first := self._make_evaluator())
+        self._uses_kernels = first.buffer.flat.is_cpu and not is_compiled(first.buffer.module)
+        """Whether each thread samples from a private generator; see `thread_kernels`."""
+        self._pool = ThreadPoolExecutor(
+            threads, "offbeat-gradient", initializer=torch.set_num_threads, initargs=(1,)
+        )
+        self._pending: dict[PendingGradient, Future[Tensor]] = {}
+        self._dropped: list[Future[Tensor]] = []
+        self._started = False
+        self._serial: SerialEvaluator | None = None
+        """The backend that computes all jobs one at a time, once the pool has fallen back to it."""
+
+    def ask(self, job: PendingGradient) -> None:
+        if not self._started:
+            self._run_first_job(job)
+        elif self._may_use_threads():
+            self._pending[job] = self._pool.submit(self._evaluate, job)
+
+    def drop(self, job: PendingGradient) -> None:
+        future = self._pending.pop(job, None)
+        if future is not None and not future.cancel():
+            self._dropped = [other for other in (*self._dropped, future) if not other.done()]
+
+    def answer(self, job: PendingGradient) -> None:
+        if self._may_use_threads():
+            future = self._pending.pop(job)
+            if future.exception() is None:
+                # Leave the global generator as a serial run would, in case the method samples.
+                torch.set_rng_state(future.result())
+                return
+        # After a fallback or a failure, compute the job serially. A model's error is raised here.
+        serial = self._serial or self._fall_back()
+        self._pool.submit(serial.answer, job).result()
+
+    def close(self) -> None:
+        self._pool.shutdown(cancel_futures=True)
+
+    def _may_use_threads(self) -> bool:
+        if self._serial is None and self._proof is not None and self._proof.has_changed():
+            self._fall_back()
+        return self._serial is None
+
+    def _run_first_job(self, job: PendingGradient) -> None:
+        """Compute the first job alone, to see whether it uses a global generator."""
+        self._started = True
+        self._uses_kernels = self._uses_kernels and kernels_available()
+        with GlobalRandomState(0).active():
+            before = comparable_random_state()
+            evaluate = self._evaluate_isolated if self._uses_kernels else self._evaluate
+            future = self._pending[job] = self._pool.submit(evaluate, job)
+            is_isolated = future.exception() is None and comparable_random_state() == before
+        if not is_isolated:
+            self._fall_back()
+            return
+        for _ in range(self._threads - 1):
+            # Build the modules on this thread, because initialization uses global state.
+            self._idle_evaluators.put(self._make_evaluator())
+
+    def _fall_back(self) -> SerialEvaluator:
+        """Cancel or wait for all submitted jobs, and switch to computing one at a time."""
+        wait([f for f in (*self._pending.values(), *self._dropped) if not f.cancel()])
+        self._pending.clear()
+        self._idle_evaluators = SimpleQueue()
+        self._serial = self._make_evaluator()
+        return self._serial
+
+    def _evaluate(self, job: PendingGradient) -> Tensor:
+        """Complete the job and return the final state of its generator."""
+        generator = torch.Generator().manual_seed(job.seed)
+        evaluator, batch = self._idle_evaluators.get(), job.batch
+        try:
+            # Copy the batch: the model may modify its inputs, and the job may have to be repeated.
+            job.batch = map_tensors(lambda x: x.clone() if type(x) is Tensor else x, batch)
+            with thread_kernels(generator) if self._uses_kernels else nullcontext():
+                evaluator.evaluate_unseeded(job)
+        finally:
+            job.batch = batch
+            self._idle_evaluators.put(evaluator)
+        return generator.get_state()
+
+    def _evaluate_isolated(self, job: PendingGradient) -> Tensor:
+        with global_generator_forbidden():
+            return self._evaluate(job)
+
+
+SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
+"""Layers that `vmap` cannot batch, and loops over instead."""
+BATCH_SIZES = (4, 8, 16, 32, 64, 96, 128)
+"""The numbers of gradients that `vmap` computes at once."""
+MAX_BATCHED_BYTES = 2 << 30
+"""On an accelerator, the limit on the estimated memory of one batch of gradients."""
+MAX_CPU_BATCHED_BYTES = 256 << 20
+"""The same on the CPU, where batching such large tensors saves no time."""
+
+
+def has_sparse_gradients(module: nn.Module) -> bool:
+    return any(isinstance(m, nn.Embedding | nn.EmbeddingBag) and m.sparse for m in module.modules())
+
+
+def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool) -> None:
+    """Check that a backend can compute this model's gradients reproducibly.
+
+    `draws` says whether the model draws random numbers in training.
+
+    Raises:
+        ValueError: if it cannot. The message names the alternatives.
+    """
+    on_cpu = all(p.is_cpu for p in module.parameters())
+    if draws and (evaluator == "vmap" or (evaluator == "pool" and not on_cpu)):
+        raise ValueError(
+            f"evaluator {evaluator} is not reproducible for a model with dropout; "
+            "use serial or auto"
+        )
+    if evaluator == "vmap" and has_sparse_gradients(module):
+        raise ValueError("evaluator vmap cannot batch sparse gradients; use serial, pool or auto")
+    if evaluator == "vmap" and any(
+        map(has_gradient_hooks, [*module.parameters(), *module.modules()])
+    ):
+        raise ValueError("evaluator vmap does not run gradient hooks; use serial, pool or auto")
+
+
+def choose_evaluator(
+    module: nn.Module,
+    jobs_in_flight: int,
+    *,
+    draws: bool = False,
+    max_vmap_parameters: float = math.inf,
+    saved_bytes: Callable[[], int] | None = None,
+) -> EvaluatorName:
+    """Select a gradient backend from the module and the number of concurrent gradients.
+
+    Batching speeds up small models but slows down convolutions on CPU, for which threads are
+    faster. Recurrent layers and sparse gradients cannot be batched. The backend affects rounding,
+    so it is selected by rule instead of by timing, which keeps results bitwise reproducible.
+
+    `saved_bytes` measures the tensors that one gradient saves for backward. Without it, the memory
+    of a batch is not limited.
+    """
+    if draws or jobs_in_flight < 4:
+        return "serial"
+    on_cpu = all(p.device.type == "cpu" for p in module.parameters())
+    layers = list(module.modules())
+    if has_sparse_gradients(module) or any(isinstance(m, SERIAL_UNDER_VMAP) for m in layers):
+        return "pool" if on_cpu else "serial"
+    convolutional = any(isinstance(m, Convolution) for m in layers)
+    large = sum(p.numel() for p in module.parameters()) > max_vmap_parameters
+    if on_cpu and (convolutional or large):
+        return "pool"
+    if saved_bytes is None:
+        return "vmap"
+    # Each job has its parameters and two copies of its gradient. Tracing also keeps the graph of
+    # the backward pass.
+    job_bytes = 3 * sum(p.nbytes for _, p in trained_parameters(module)) + 2 * saved_bytes()
+    jobs = next((size for size in BATCH_SIZES if size >= jobs_in_flight), BATCH_SIZES[-1])
+    limit = MAX_CPU_BATCHED_BYTES if on_cpu else MAX_BATCHED_BYTES
+    return "vmap" if jobs * job_bytes <= limit else "serial"

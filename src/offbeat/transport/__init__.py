@@ -1,1 +1,0 @@
-"""Point-to-point transport between the processes of a real run."""

@@ -1,1 +1,0 @@
-"""Shared-memory queues and buffers between the processes of one machine."""

@@ -1,1 +1,0 @@
-"""Socket protocol: addresses, framing, authentication and TLS."""
