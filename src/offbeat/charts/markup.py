@@ -29,19 +29,29 @@ _LATEX_ESCAPES = str.maketrans(
         "\u2264": r"$\leq$",
         "\u2265": r"$\geq$",
         "\u2248": r"$\approx$",
+        "\u2260": r"$\neq$",
+        "\u221d": r"$\propto$",
         "\u221a": r"$\surd$",
+        "\u221e": r"$\infty$",
+        "\u2207": r"$\nabla$",
+        "\u2211": r"$\sum$",
+        "\u2113": r"$\ell$",
         "\u2020": r"\dag{}",
         "\u2013": r"\textendash{}",
         "\u2299": r"$\odot$",
-        "\u0394": r"$\Delta$",
         "\u2192": r"$\to$",
-        "\u00b2": r"\textsuperscript{2}",
     }
     | {  # Greek letters become commands such as \alpha. Unicode spells lambda "lamda".
-        letter: f"$\\{unicodedata.name(letter).split()[-1].lower().replace('lamda', 'lambda')}$"
-        for letter in "αβγδεζηθικλμνξπρστυφχψω"
+        letter: f"$\\{case(unicodedata.name(letter).split()[-1].replace('LAMDA', 'LAMBDA'))}$"
+        for letters, case in [("αβγδεζηθικλμνξπρστυφχψω", str.lower), ("ΓΔΘΛΞΠΣΥΦΨΩ", str.title)]
+        for letter in letters
     }
 )
+_SCRIPTS = {"<sub>": r"\textsubscript", "<super>": r"\textsuperscript"}
+_BEYOND_PDFLATEX = re.compile(
+    r"[^\x00-\u017e\u0218-\u021b\u2010-\u2016\u2018\u2019“”‡•…‰€←↑↓]|[«»ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų]"
+)
+"""Matches a character that pdflatex lacks unless a package is loaded."""
 _ROWS_PER_PAGE = 36
 _MAX_UNWRAPPED_CHARS = 30
 """Columns with more characters than this are set as paragraphs."""
@@ -53,7 +63,29 @@ def latex_text(text: str) -> str:
     """Escape text for LaTeX."""
     # Turn the sign of a number into a minus, and keep LaTeX from joining "--" into a dash.
     text = re.sub(r"(?<![^\s(=])-(?=\d)", "\u2212", " ".join(text.split()))
-    return re.sub("-(?=-)", "-{}", text.translate(_LATEX_ESCAPES))
+    return re.sub("-(?=-)", "-{}", "".join(map(_escape, unicodedata.normalize("NFC", text))))
+
+
+def _escape(character: str) -> str:
+    """Return a character in LaTeX. A variant, such as a subscript 2, is built from its base."""
+    if ord(character) in _LATEX_ESCAPES:
+        return _LATEX_ESCAPES[ord(character)]
+    base = unicodedata.normalize("NFKC", character).translate(_LATEX_ESCAPES)
+    command = _SCRIPTS.get(unicodedata.decomposition(character).partition(" ")[0])
+    if command:
+        return f"{command}{{{base}}}"
+    return base if base.isascii() else character
+
+
+def engine_note(latex: str) -> str:
+    """Return a note on how to compile this source if pdflatex cannot, or else ""."""
+    characters = list(dict.fromkeys(_BEYOND_PDFLATEX.findall(latex)))
+    if not characters:
+        return ""
+    return (
+        f"pdflatex cannot typeset {', '.join(characters[:5])}; compile with xelatex or lualatex, "
+        r"after adding \usepackage{fontspec} and \setmainfont{NAME} with a font that has them"
+    )
 
 
 def latex_table(table: Table, label: str = "results") -> str:
