@@ -1,5 +1,6 @@
 """Results that could mislead are marked in notes, tables and captions, also after loading."""
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -23,7 +24,7 @@ from offbeat.report.tables import footnotes
 from offbeat.results.reading.rankings import rankings
 from offbeat.results.sweeps.row import row_fields
 from offbeat.runs.curves import progress_axis
-from offbeat.runs.outcome import artifacts_of
+from offbeat.runs.outcome import artifacts_of, barely_trained
 from offbeat.runs.run import load_run
 from offbeat.runs.setting_text import problem_name
 
@@ -93,6 +94,23 @@ def test_a_comparison_notes_an_untrained_row_and_a_target_without_effect(tmp_pat
     for text in result.table().note, " ".join(footnotes(result)), loaded.answer, caption:
         assert "SGD: the model barely trained" in text
         assert "the problem has no accuracy" in text
+
+
+def test_an_untrained_row_is_marked_however_it_got_its_learning_rate():
+    experiment = simulate(SGD(), workers=1).experiment
+    tuned = compare_methods([SGD()], experiment, rates=[1e-4], seeds=[0])
+    inherited = compare_methods([SGD()], experiment, tuned=tuned, seeds=[0])
+    run = offbeat.simulate(tuned.tuned_experiment())
+    for result in inherited, offbeat.compare_runs([run]):
+        assert "SGD: the model barely trained" in result.table().note
+
+
+def test_a_run_without_its_initial_loss_is_not_marked_as_untrained():
+    run = simulate(SGD(), workers=1)
+    last = run.metrics[-1]
+    unevaluated = replace(run.metrics[0], loss=math.nan, train_loss=math.nan, extra={})
+    for rows in [last], [last, last], [unevaluated, last]:
+        assert not barely_trained(replace(run, metrics=rows))
 
 
 def test_a_comparison_states_each_caveat_once(capsys):

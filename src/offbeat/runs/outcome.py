@@ -200,15 +200,20 @@ def artifacts_of(run: History) -> list[Shortfall]:
 
 def barely_trained(run: History) -> bool:
     """Return whether neither the evaluated loss nor the training loss fell much below its start."""
-    if run.error or run.shortfall or not run.metrics:
+    if run.error or run.shortfall or len(run.metrics) < 2:
         return False
-    first, last = run.metrics[0], run.metrics[-1]
+    first = run.metrics[0]
+    last = run.metrics[-1]
+    if first.samples > 0:  # A user's own loop may not have evaluated its start.
+        return False
     # The value of an `Objective` may include any constant, so its size says nothing.
     least = 0 if run.description.problem == "Objective" else _LEAST_LOSS_DECREASE
-    return not any(
+    have_fallen = [
         first.get(name) - last.get(name) > least * abs(first.get(name))
         for name in ("loss", "train_loss", "suboptimality")
-    )
+        if not math.isnan(first.get(name))
+    ]
+    return bool(have_fallen) and not any(have_fallen)
 
 
 def stop_text(run: History) -> str:
