@@ -14,7 +14,7 @@ from ...charts.model import Table
 from ...experiments.experiment import Experiment
 from ...experiments.identity.input_record import edits_since
 from ...experiments.metrics import available_metrics
-from ...experiments.saved import LazyExperiment
+from ...experiments.saved import LazyExperiment, held_experiment
 from ...runs.curves import main_metric, plot_curves, progress_axis
 from ...runs.edits import ORDER_NOTE, RESULT_NOTE, edit_notes
 from ...runs.naming import settings_of
@@ -232,7 +232,7 @@ class Comparison:
             methods=[entry.label for entry in self.entries],
         )
 
-    def table(self, columns: Sequence[str] | None = None) -> Table:
+    def table(self, columns: Sequence[str] | None = None, *, baseline: str | None = None) -> Table:
         """Return one row per method, with a caption. A notebook displays it.
 
         Values are means and sample standard deviations over seeds, except for the maximum
@@ -245,9 +245,26 @@ class Comparison:
 
         Args:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
+            baseline: the name of the row that speedups refer to, such as a key of `runs`.
         """
-        results = self.summary if columns else self.ranked
+        comparison = self._with_baseline(baseline)
+        results = comparison.summary if columns else comparison.ranked
         return results.table(columns)
+
+    def _with_baseline(self, name: str | None) -> Comparison:
+        """Return a copy in which speedups refer to the row with this name, if one is given."""
+        if name is None:
+            return self
+        runs = self.runs
+        if not isinstance(name, str) or name not in runs:
+            choices = ", ".join(map(repr, runs))
+            raise ValueError(f"unknown baseline {quoted(name)}; choose from {choices}")
+        first = runs[name][0]
+        entries = [
+            replace(entry, _record=replace(entry._record, is_baseline=first in entry.runs))
+            for entry in self.entries
+        ]
+        return replace(self, entries=entries, experiment=held_experiment(self))
 
     def _table_beside(self, answer: str) -> Table:
         """Return the `table`, without the caveats that `answer` repeats."""

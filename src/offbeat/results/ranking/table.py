@@ -105,7 +105,7 @@ class ResultsTable:
         self._summaries = [entry.summaries() for entry in entries]
         self.baseline = choose_baseline(entries, baseline)
         self.methods = methods
-        self._methods = () if baseline else methods
+        self._methods = () if baseline or self.baseline._record.is_baseline else methods
         is_requested = goal and requested and requested.metric == goal.metric
         self.has_target = bool(requested and is_requested and not requested.is_default)
         self.is_target_reached = self.has_target and any(entry.reached for entry in entries)
@@ -314,17 +314,16 @@ class ResultsTable:
 
     @property
     def comparison_notes(self) -> list[str]:
-        """Notes that no single run has: on the data, the tuning, and an unused target."""
+        """Notes on the data, rows that barely trained, the tuning, and an unused target."""
         notes = list(self.data_notes)
         untrained: list[str] = []
         for name, entry in self._complete_entries():
             count = sum(map(barely_trained, entry.runs))
-            if entry.trials and count:
+            if count:
                 seeds = f" ({count} of {len(entry.runs)} seeds)" if count < len(entry.runs) else ""
                 untrained.append(name + seeds)
         if untrained:
-            rows = join_names(untrained)
-            notes.append(f"{rows}: the model barely trained at the best learning rate")
+            notes.append(f"{join_names(untrained)}: the model barely trained")
         for name, entry in zip(self._names, self.entries, strict=True):
             raised = sum(failure_of(trial.error).is_exception for trial in entry.trials)
             if raised and entry.runs:

@@ -15,12 +15,13 @@ _LENGTHS = {"budget", "budget.samples", "budget.epochs", "budget.seconds"}
 
 
 def choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
-    """Return the entry with this label, else one in `BASELINES`, else preferably one with runs."""
+    """Return the entry with this label, else the chosen one, one in `BASELINES`, or the first."""
     entries = in_listed_order(entries)
     with_runs = [entry for entry in entries if entry.runs]
     preferred = [e for name in BASELINES for e in with_runs if e.runs[0].description.method == name]
     requested = [entry for entry in entries if entry.label == label]
-    return next(iter([*requested, *preferred, *with_runs, *entries]))
+    chosen = [entry for entry in entries if entry._record.is_baseline]
+    return next(iter([*requested, *chosen, *preferred, *with_runs, *entries]))
 
 
 def matching_rows(entry: Entry, rows: Sequence[Entry], others: Sequence[Entry]) -> list[Entry]:

@@ -46,7 +46,7 @@ def complete_records(entries: Sequence[Entry], asked: str = "") -> list[Record]:
 def baseline_method(entries: Sequence[Entry], records: Sequence[Record]) -> str | None:
     """Return the method that is the default reference. In a sweep, the first one listed is."""
     sources = {record.position[:1] for record in records}
-    if len(sources) == 1 and records[0].is_swept:
+    if len(sources) == 1 and records[0].is_swept and not any(r.is_baseline for r in records):
         return None
     return records[entries.index(choose_baseline(entries, None))].varied["method"]
 

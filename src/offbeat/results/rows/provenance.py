@@ -45,6 +45,7 @@ class Record:
         label: its label then. With `index`, it shows if the user has renamed or reordered rows.
         is_swept: whether the row is from a sweep, which has no baseline method.
         is_searched: whether trials selected its values from several.
+        is_baseline: whether the user chose the row as the one that speedups refer to.
         errors: those of a sweep's cells that left no run.
         notes: warnings on the row or its sweep.
     """
@@ -58,6 +59,7 @@ class Record:
     label: str = ""
     is_swept: bool = False
     is_searched: bool = False
+    is_baseline: bool = False
     errors: Sequence[str] = ()
     notes: Sequence[str] = ()
     request: Request = Request()
