@@ -7,8 +7,10 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
+from ...experiments.config_diff import is_within
 from ...results.reading.rankings import Ranking
-from ...runs.naming import without_replaced
+from ...results.rows.provenance import Values
+from ...runs.naming import LR_SETTING, without_replaced
 from ...runs.setting_text import legend_label
 from ...sweep import Row, Rows
 
@@ -16,21 +18,51 @@ _BETWEEN_PARTS = re.compile(r", (?![^()]*\))")
 """A comma outside parentheses."""
 
 
+def varied_settings(ranking: Ranking) -> set[str]:
+    """Return the settings that final values can be drawn against."""
+    return {name for values in _row_settings(ranking).values() for name in values} - {"method"}
+
+
+def _row_settings(ranking: Ranking) -> dict[str, Values]:
+    """Return the settings that define each row with runs, by its name.
+
+    A comparison records those that it varied, or that `compare_runs` allowed to differ. Loose runs
+    are defined by all their differences.
+    """
+    differences = {named.run: named.group.values for named in ranking.named}
+    settings: dict[str, Values] = {}
+    for entry in (entry for entry in ranking.table.entries if entry.runs):
+        record = entry._record
+        values = differences[entry.runs[0]]
+        if ranking.tuned:
+            free = [n for n in values if any(is_within(n, each) for each in record.free)]
+            free += [LR_SETTING] if free and LR_SETTING in values else []
+            values = {name: values[name] for name in free if name not in record.tuned}
+        settings[entry.label] = values | record.varied
+    return settings
+
+
 def against_setting(ranking: Ranking, rows: Sequence[Row], setting: str) -> Rows:
     """Return the runs that have a setting, as a sweep over it and the name of their line.
 
-    A line joins the rows of one method that agree on all other varied settings.
+    A line joins the rows of one method that agree on all other varied settings. The learning rate
+    may change along a line, unless it is all that tells two rows apart.
     """
-    positions: dict[str, str] = {}  # By the name of the table's row.
-    members: dict[str, list[str]] = {}  # By the full name of the line.
+    settings = _row_settings(ranking)
+    lines: dict[str, list[str]] = {}  # The parts of the line's name, by the name of the row.
+    positions: dict[str, str] = {}
     for entry, method in zip(ranking.table.entries, ranking.table.methods, strict=True):
-        varied = {name: text for name, text in entry._record.varied.items() if name != setting}
-        if entry.runs and setting in entry._record.varied:
-            positions[entry.label] = without_replaced(
-                setting, entry._record.varied[setting], entry._record.tuned
-            )
-            line = ", ".join([method, *(legend_label(name, varied[name]) for name in varied)])
-            members.setdefault(line, []).append(entry.label)
+        varied = settings.get(entry.label, {})
+        if setting in varied:
+            positions[entry.label] = without_replaced(setting, varied[setting], entry._record.tuned)
+            others = (name for name in varied if name not in (setting, LR_SETTING))
+            lines[entry.label] = [method, *(legend_label(name, varied[name]) for name in others)]
+    has_line_per_rate = len({(positions[cell], *lines[cell]) for cell in lines}) < len(lines)
+    members: dict[str, list[str]] = {}  # By the full name of the line.
+    for cell, parts in lines.items():
+        if has_line_per_rate and setting != LR_SETTING and LR_SETTING in settings[cell]:
+            parts.append(legend_label(LR_SETTING, settings[cell][LR_SETTING]))
+        members.setdefault(", ".join(parts), []).append(cell)
     # Prefer what the rows' names have in common, since the user may have chosen them.
     names = list(map(_common_parts, members.values()))
     if not all(names) or len(set(names)) < len(names):
