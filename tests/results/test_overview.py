@@ -1,9 +1,12 @@
 """A sweep as one result: its printed tables, its best values and its chosen axes."""
 
+from dataclasses import replace
+
 import pytest
 
 import offbeat
 from offbeat.report.ready_made import exhibits_of
+from offbeat.sweep import pivot
 from tests.support.sweeps import made_up_sweep
 
 OPTIMIZERS = ["SGD(lr=0.0123, momentum=0.9)", "Adam(lr=0.0123)"]
@@ -19,7 +22,7 @@ def sweep_of_grid():
 
 def test_three_settings_print_one_table_per_metric_and_exports_keep_theirs():
     sweep = sweep_of_grid()
-    sweep.stops_at_loss = True
+    sweep._display = replace(sweep._display, stops_at_loss=True)
     tables = [text.splitlines() for text in str(sweep).split("\n\n")]
     assert [t[0] for t in tables] == ["Final accuracy (%)", "Final loss", "Final training loss"]
     assert " ".join(tables[0][1].split()) == "delay optimizer lr 1 lr 2 lr 3"
@@ -86,3 +89,21 @@ def test_x_and_y_name_swept_settings():
         chart("delay", "lr")
     with pytest.raises(ValueError, match="both 'delay'"):
         chart("delay", "delay")
+
+
+def test_tables_and_figures_average_only_the_seeds_that_finished():
+    def fields(delay, seed):
+        error = "diverged: loss nan" if seed < delay else None
+        return {"accuracy": 0.2 * seed, "loss": 1, "samples": 100 * seed, "error": error}
+
+    sweep = made_up_sweep({"delay": [0, 1, 3], "seed": [0, 1, 2]}, fields)
+    table = sweep.table(["accuracy", "samples"])
+    assert table.rows == [
+        ["0", "20.0 ± 20.0", "100 ± 100"],
+        ["1", "30.0, 1 of 3 diverged", "150, 1 of 3 diverged"],
+        ["3", "diverged", "diverged"],
+    ]
+    assert "Means include only finished runs: 5 of 9." in table.note
+    assert sweep.chart("samples").panels[0].series[0].marks[1].mean == 150
+    assert pivot(sweep, metric="samples")[0].groups["1", ""].mean == 150
+    assert pivot(sweep)[0].groups["1", ""].mean == pytest.approx(0.3)

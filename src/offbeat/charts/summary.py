@@ -32,6 +32,10 @@ class Summary:
         values = list(filter(math.isfinite, self.values))
         return self if len(values) == len(self.values) else Summary(values)
 
+    def out_of(self, seeds: int) -> Summary:
+        """Keep only the mean if some of the `seeds` failed. The others understate the deviation."""
+        return self if len(self.values) == seeds else Summary([self.mean])
+
     def text(self, form: str) -> str:
         """Return "mean ± deviation" in a format such as ".2f", or the mean of a single seed."""
         spread = "" if math.isnan(self.deviation) else f" ± {self.deviation:{form}}"

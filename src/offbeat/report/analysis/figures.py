@@ -16,9 +16,10 @@ import numpy as np
 from ...analysis.ball import MAX_SPREAD, MAX_TOP_RATIO
 from ...analysis.runs import TITLES
 from ...charts.model import Chart, Exhibits, Mark, Panel, Position, Series
+from ...results.sweeps.display import Display
+from ...results.sweeps.row import Row
 from ...runs.outcome import summarize_labels
-from ...sweep import Row, Rows
-from ..runs.curves import grid_rows
+from ..runs.curves import grid_rows, without_settings
 from .results import Results
 
 Figures = Iterator[Chart]
@@ -78,9 +79,7 @@ def _by_group(results: Results, title: str, by_run: Mapping[str, float]) -> Char
         member = results.member(name)
         row = Row(cell=member.group, values=member.values, extra={title: value})
         rows.append(replace(row, shortfall=member.shortfall, error=member.error))
-    # Unless the groups form a grid, treat the group's name as the only setting.
-    sweep = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
-    return sweep.chart(title)
+    return Display(rows=grid_rows(rows) or without_settings(rows)).chart(title)
 
 
 def _ball(results: Results) -> Figures:

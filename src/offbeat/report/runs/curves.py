@@ -10,11 +10,13 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from ...charts.model import Chart, Exhibits, Mark, Table
+from ...charts.model import Chart, Exhibits, Table
 from ...experiments.metrics import advice_on_computing, available_metrics
 from ...results.reading.rankings import Ranking
 from ...results.rows.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
-from ...results.sweeps.row import row_fields, swept_values
+from ...results.sweeps.display import Display
+from ...results.sweeps.panels import mark_of
+from ...results.sweeps.row import Group, Row, row_fields, swept_values
 from ...runs.curves import (
     PROGRESS_COLUMNS,
     curve_chart,
@@ -26,7 +28,6 @@ from ...runs.curves import (
 )
 from ...runs.edits import edit_notes
 from ...runs.setting_text import legend_label, setup_text, with_units
-from ...sweep import Row, Rows
 from ...util.notices import join_names
 from .setting_axis import against_setting
 
@@ -53,15 +54,18 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = (), x: str | None 
     """
     rows = _final_rows(ranking)
     grid = _as_grid(ranking, rows)
-    if (sweep := _to_draw(ranking, rows, grid, x)) is None:
+    display = _to_draw(ranking, rows, grid, x)
+    if display is None:
         return Exhibits({}, {})
     stems = {FINAL_PREFIX + metric: metric for metric in metrics or [ranking.target.metric]}
     tables: dict[str, Table] = {}
     for stem, metric in stems.items():
-        for name, table in (grid or sweep).tables(metric, stem).items():
+        for name, table in (grid or display).tables(metric, stem).items():
             note = f"{table.note} {ranking.table.latest_note([metric])}".strip()
             tables[name] = replace(table, note=note)
-    charts = {stem: _sweep_chart(ranking, sweep, rows, [name]) for stem, name in stems.items()}
+    charts = {
+        stem: _chart_with_lines(ranking, display, rows, [name]) for stem, name in stems.items()
+    }
     return Exhibits(charts, tables)
 
 
@@ -88,7 +92,7 @@ def _final_chart(
     recorded = recorded_columns(row for run in table.runs for row in run.metrics)
     if "accuracy" in names and "accuracy" not in recorded:  # Every table has this column.
         raise not_recorded("accuracy", recorded)
-    # A metric keeps its name, from which the sweep takes its unit and scale.
+    # A metric keeps its name, from which the chart takes its unit and scale.
     metrics = available_metrics(row for run in table.runs for row in run.metrics[-1:])
     titles = {n: table.columns[n].title for n in names if n not in metrics or n in PROGRESS_COLUMNS}
     for name in (name for name in titles if name.endswith("_to_target")):
@@ -96,7 +100,6 @@ def _final_chart(
             f"{name.removesuffix('_to_target')} to {ranking.target.describe(table.split)}"
         )
     rows = _final_rows(ranking, titles)
-    bars = Rows(replace(row, values={"": row.cell}) for row in rows)
     grid = _as_grid(ranking, rows)
     default_axis = grid.axis if grid else None
     choices = sorted({*ranking.varied, default_axis or "method"})
@@ -105,32 +108,36 @@ def _final_chart(
             f"x is {x!r:.200}, but this figure shows final values; choose from "
             f"{', '.join(swept or choices)}, or leave it out"
         )
-    sweep = _to_draw(ranking, rows, grid, x) or _with_caption(bars, ranking)
-    return _sweep_chart(ranking, sweep, rows, [titles.get(name, name) for name in names])
+    display = _to_draw(ranking, rows, grid, x) or _display_of(ranking, without_settings(rows))
+    return _chart_with_lines(ranking, display, rows, [titles.get(name, name) for name in names])
 
 
 def _to_draw(
-    ranking: Ranking, rows: Sequence[Row], grid: Rows | None, x: str | None
-) -> Rows | None:
+    ranking: Ranking, rows: Sequence[Row], grid: Display | None, x: str | None
+) -> Display | None:
     """Return all rows that have the varied setting `x`, or else the axis of their `grid`."""
     if x and x in ranking.varied:
-        return _with_caption(against_setting(ranking, rows, x), ranking)
-    if grid and grid.axis and len(more := against_setting(ranking, rows, grid.axis)) > len(grid):
-        return _with_caption(more, ranking)
+        return _display_of(ranking, against_setting(ranking, rows, x))
+    if grid and grid.axis:
+        more = against_setting(ranking, rows, grid.axis)
+        if len(more) > len(grid.rows):
+            return _display_of(ranking, more)
     return grid
 
 
-def _sweep_chart(ranking: Ranking, sweep: Rows, rows: Sequence[Row], names: Sequence[str]) -> Chart:
-    """Chart a sweep, with a horizontal line for each row of the table that it lacks."""
-    chart, drawn = sweep.chart(*names), {row.cell for row in sweep}
+def _chart_with_lines(
+    ranking: Ranking, display: Display, rows: Sequence[Row], names: Sequence[str]
+) -> Chart:
+    """Chart a display, with a horizontal line for each row of the table that it lacks."""
+    chart = display.chart(*names)
+    drawn = {row.cell for row in display.rows}
     others = [entry.label for entry in ranking.table.entries if entry.label not in drawn]
-    lines: dict[str, dict[str, float]] = {panel.y: {} for panel in chart.panels}
-    for cell in others:
-        own = Rows(replace(row, values={"": cell}) for row in rows if row.cell == cell)
-        panels = _with_caption(own, ranking).chart(*names).panels if own else ()
-        marks = {panel.y: panel.series[0].marks[0] for panel in panels}
-        for quantity, heights in lines.items():
-            mark = marks.get(quantity, Mark(cell, []))
+    lines: dict[str, dict[str, float]] = {}
+    for metric in names:
+        heights = lines.setdefault(display.quantity(metric), {})
+        for cell in others:
+            own = [row for row in rows if row.cell == cell]
+            mark = mark_of(cell, Group(rows=own, metric=metric))
             name = f"{cell}: {mark.mean:.3g}" if len(others) > 1 else cell
             name += " (not all seeds)" if mark.is_partial else ""
             heights[f"{cell}: no value" if math.isnan(mark.mean) else name] = mark.mean
@@ -141,7 +148,8 @@ def _sweep_chart(ranking: Ranking, sweep: Rows, rows: Sequence[Row], names: Sequ
 
 def _final_rows(ranking: Ranking, titles: Mapping[str, str] = {}) -> list[Row]:
     """Return a row for each run. The table's columns in `titles` become metrics of these names."""
-    table, rows = ranking.table, list[Row]()
+    table = ranking.table
+    rows: list[Row] = []
     entries = [entry for entry in table.entries for _ in entry.runs]
     for entry, named in zip(entries, ranking.named, strict=True):
         if named.run.metrics:
@@ -152,8 +160,8 @@ def _final_rows(ranking: Ranking, titles: Mapping[str, str] = {}) -> list[Row]:
     return rows
 
 
-def _as_grid(ranking: Ranking, rows: Sequence[Row]) -> Rows | None:
-    """Return the rows as a sweep, without any methods that lack a varied setting of the others."""
+def _as_grid(ranking: Ranking, rows: Sequence[Row]) -> Display | None:
+    """Return the rows as a grid, without any methods that lack a varied setting of the others."""
     varied = {name for entry in ranking.tuned for name in entry.varied}
     rows = [row for row in rows if all(n in row.values for n in varied if n.startswith("method."))]
     # The baseline on one machine lacks a varied cluster. Otherwise, its own cluster is no axis.
@@ -162,40 +170,47 @@ def _as_grid(ranking: Ranking, rows: Sequence[Row]) -> Rows | None:
         if any(map(needs_several_workers, varied)):
             rows = [row for row in rows if row.cell not in alone]
         rows = [replace(row, values=_without_cluster(row.values, varied)) for row in rows]
-    sweep = grid_rows(rows)
-    if sweep is None or ranking.table.runs[0].description.is_script:
+    grid = grid_rows(rows)
+    if grid is None or ranking.table.runs[0].description.is_script:
         return None
-    return _with_caption(sweep, ranking)
+    return _display_of(ranking, grid)
 
 
 def _without_cluster(values: Mapping[str, str], kept: Collection[str]) -> dict[str, str]:
     return {n: text for n, text in values.items() if n in kept or not needs_several_workers(n)}
 
 
-def _with_caption(sweep: Rows, ranking: Ranking) -> Rows:
-    descriptions = [(run.description, run.mode) for run in ranking.table.runs]
-    sweep.split, sweep.stops_at_loss = ranking.table.split, bool(ranking.table.stopped_at)
-    sweep.setup = setup_text(descriptions, sweep[0].values)
-    if "method" in sweep[0].values or "" in sweep[0].values:
-        sweep.setup = f"{ranking.table.methods_note} {sweep.setup}"
-    sweep.setup = f"{sweep.setup} {ranking.table.training}".strip()
-    if all(entry._record.is_searched for entry in ranking.table.entries):
-        sweep.setup += " Learning rates are tuned for each point."
-    if edges := [entry.label for entry in ranking.table.entries if entry._record.edges]:
-        sweep.setup += f" The best is at the edge of the grid for {join_names(edges)}."
-    notes = [*ranking.table.unfinished, *ranking.table.comparison_notes]
-    sweep.setup += "".join(f" {note}." for note in notes)
-    return sweep
+def _display_of(ranking: Ranking, rows: Sequence[Row]) -> Display:
+    """Return some of a ranking's rows with their caption."""
+    table = ranking.table
+    settings = rows[0].values
+    edges = [entry.label for entry in table.entries if entry._record.edges]
+    is_tuned = all(entry._record.is_searched for entry in table.entries)
+    sentences = [
+        table.methods_note if "method" in settings or not settings else "",
+        setup_text([(run.description, run.mode) for run in table.runs], settings),
+        table.training,
+        "Learning rates are tuned for each point." if is_tuned else "",
+        f"The best is at the edge of the grid for {join_names(edges)}." if edges else "",
+        *(f"{note}." for note in [*table.unfinished, *table.comparison_notes]),
+    ]
+    setup = " ".join(filter(None, sentences))
+    return Display(rows=rows, split=table.split, setup=setup, stops_at_loss=bool(table.stopped_at))
 
 
-def grid_rows(rows: Sequence[Row]) -> Rows | None:
-    """Return the rows as a sweep if they form a full grid with a numeric setting, or else None.
+def without_settings(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows for a chart with one bar for each group of seeds."""
+    return [replace(row, values={}) for row in rows]
+
+
+def grid_rows(rows: Sequence[Row]) -> Sequence[Row] | None:
+    """Return the rows as lines if they form a full grid with a numeric setting, or else None.
 
     Each row is one run, and its `cell` is the name of its group of seeds, such as "LARS, batch
     size 32". The numeric setting becomes the x-axis, and the rest of the name ("LARS") the series.
     """
     have_same_settings = len({tuple(row.values) for row in rows}) == 1
-    axis = Rows(rows).axis if have_same_settings else None
+    axis = Display(rows=rows).axis if have_same_settings else None
     if axis is None:
         return None
     # In a full grid, every combination of values occurs, and there is one group for each.
@@ -212,14 +227,14 @@ def grid_rows(rows: Sequence[Row]) -> Rows | None:
         for row in rows
     ]
     # Use the names, which the user may have chosen, only if they give one series per line of the
-    # grid. Otherwise the sweep labels its series by their settings.
+    # grid. Otherwise the chart labels its series by their settings.
     series_count = len(set(names))
     if series_count > 1 and series_count * len(values[axis]) == combinations:
-        return Rows(
+        return [
             replace(row, values={axis: row.values[axis], "method": name})
             for row, name in zip(rows, names, strict=True)
-        )
-    return Rows(rows)
+        ]
+    return rows
 
 
 def chart_of(
@@ -241,7 +256,9 @@ def chart_of(
         return _final_chart(
             ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x, swept
         )
-    table, target, groups = ranking.table, ranking.target, ranking.groups
+    table = ranking.table
+    target = ranking.target
+    groups = ranking.groups
     settings = swept or sorted(ranking.varied)
     if x and settings and x not in recorded_metrics(ranking):
         raise not_recorded(x, [*recorded_metrics(ranking), *settings])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeGuard
 
@@ -57,8 +58,8 @@ def load_sweep(sweep: Rows | Path | str) -> Rows:
         fill_missing_fields(row, cells / row.cell)
         for row in _read_rows(directory / "sweep.csv", swept)
     )
-    rows.split = manifest.get("experiment.evaluate_on", "test")
-    rows._is_real = bool(manifest.get("real"))
+    split = manifest.get("experiment.evaluate_on", "test")
+    rows._display = replace(rows._display, split=split, is_real=bool(manifest.get("real")))
     # Ignore unreadable cell folders here, since only the captions need them.
     with suppress(KeyError, OSError, TypeError, ValueError):
         rows.describe(lambda row: _describe_cell(cells / row.cell))

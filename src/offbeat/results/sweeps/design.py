@@ -14,7 +14,9 @@ from .runs import SweepRuns
 
 
 def design_of_sweep(sweep: Rows) -> Design:
-    names, variants = recorded_metrics(sweep), list[Variant]()
+    display = sweep._display
+    names = recorded_metrics(sweep)
+    variants: list[Variant] = []
     for record, group in sweep._recorded_groups():
         outcomes = [
             Outcome(
@@ -27,17 +29,17 @@ def design_of_sweep(sweep: Rows) -> Design:
             )
             for row in group.rows
         ]
-        work = sweep._works.get(group.rows[0].cell) if group.rows else None
+        work = display.works.get(group.rows[0].cell) if group.rows else None
         variants.append(Variant(record, outcomes, work))
     titles = {name: metric_label(name, sweep.split) for name in names}
-    caption = " ".join(filter(None, [sweep.setup, sweep._training, sweep._selection.note]))
+    caption = " ".join(filter(None, [sweep.setup, display.training, display.selection.note]))
     return Design(
         variants=variants,
         titles=titles,
         caption=caption,
         notes=sweep._staleness_notes,
         main=names[0],
-        is_simulated=not sweep._is_real,
+        is_simulated=not display.is_real,
     )
 
 

@@ -1,9 +1,10 @@
-"""The text, tables and charts of a sweep."""
+"""The text, tables and charts of final values, for sweeps, comparisons and analyses."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from ...charts.model import Chart, Exhibits, Kind, Panel, Table
 from ...charts.summary import Summary, format_alike
@@ -17,15 +18,15 @@ from .panels import column_label, fixed_text, panels_of, positions_of
 from .pivot import (
     Pivot,
     format_cells,
-    measuring,
     pivot,
+    pivot_by_name,
     plots_times,
     recorded_metrics,
     require_metrics,
     shows_times,
     tabulated_metric,
 )
-from .row import SEED, Group, Row, parse_numbers, swept_values
+from .row import SEED, Group, Row, as_shown, grouped, parse_numbers, swept_values
 from .selection import Selection, require_setting
 
 _DEVIATION = "Mean ± standard deviation over {} seeds."
@@ -33,21 +34,59 @@ _DEVIATION = "Mean ± standard deviation over {} seeds."
 
 @dataclass(frozen=True, kw_only=True)
 class Display:
-    """Lays out the rows of a sweep. `Rows` documents its fields and its public methods."""
+    """Rows with all that their tables and charts say. `Rows` documents the public methods.
+
+    Rows without settings can only be charted, with a bar for each name in `Row.cell`.
+
+    Args:
+        fixed: the settings that charts omit, since one value of each was chosen.
+        training: sentences on the optimizer, batch size and schedule.
+        time_to_stop: if the budget stops at an accuracy, what ranks: "seconds" or "epoch".
+        works: what the gradients of each simulated cell compute. Real times include that work.
+    """
 
     rows: Sequence[Row]
-    shown: Sequence[Row]
-    varied: Sequence[str]
-    groups: Mapping[tuple[str, ...], Group]
-    selection: Selection
-    split: str
-    setup: str
-    training: str
-    shortfall: str
-    is_real: bool
-    stops_at_loss: bool
-    time_to_stop: str | None
-    works: Collection[Work]
+    selection: Selection = field(default_factory=Selection)
+    fixed: Collection[str] = ()
+    split: str = ""
+    setup: str = ""
+    rates: str = ""
+    training: str = ""
+    is_real: bool = False
+    stops_at_loss: bool = False
+    time_to_stop: str | None = None
+    works: Mapping[str, Work] = field(default_factory=dict[str, Work])
+
+    @property
+    def varied(self) -> list[str]:
+        """The settings, without the seed and the tuned ones."""
+        return [name for name in self.rows[0].values if name not in (SEED, *self.selection.tuned)]
+
+    @cached_property
+    def groups(self) -> dict[tuple[str, ...], Group]:
+        """The rows of each combination of `varied`. There are none if `best` found no values."""
+        empty = dict.fromkeys(self.selection.combinations, Group(rows=[]))
+        return empty | grouped(self.rows, self.varied)
+
+    @cached_property
+    def shown(self) -> Sequence[Row]:
+        """The rows as pivot tables and charts show them, where a tuned setting is no axis."""
+        if not (self.selection.tuned and self.varied):
+            return as_shown(self.rows, self.fixed)
+        rows: list[Row] = []
+        seeds = next(group.rows for group in self.groups.values() if group.rows)
+        for key, group in self.groups.items():  # A combination without a best value has failed.
+            values = dict(zip(self.varied, key, strict=True))
+            failed = [
+                Row(cell="", values={**r.values, **values}, error=NONE_REMAINS) for r in seeds
+            ]
+            rows += group.rows or failed
+        return as_shown(rows, [*self.selection.tuned, *self.fixed])
+
+    @property
+    def shortfall(self) -> str:
+        counts = Group(rows=self.rows).shortfall
+        return f"The results include runs that did not end as planned: {counts}." if counts else ""
 
     @property
     def axis(self) -> str | None:
@@ -62,7 +101,8 @@ class Display:
             if name is not None:
                 require_setting(axis, name, self.shown[0].values)
         is_map = kind is not None or y is not None
-        main, known = tabulated_metric(self.rows), recorded_metrics(self.rows)
+        main = tabulated_metric(self.rows)
+        known = recorded_metrics(self.rows)
         extras = [name for row in self.rows for name in row.extra]
         charts: dict[str, Chart] = {}
         tables: dict[str, Table] = {}
@@ -92,45 +132,55 @@ class Display:
         swept = [setting_label(name) for name in self.rows[0].values if name != SEED]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self.training)
 
-    def printed_tables(self) -> list[Table]:
-        """Return one table per main metric, with the caption below the last."""
+    def printed_tables(self, rows: str | None = None, columns: str | None = None) -> list[Table]:
+        """Return the tables of the main metrics, with the caption below the last.
+
+        `rows` and `columns` name settings, as in `pivot`. Without them, each metric has one table.
+        """
         if self.selection.tuned:
             return [self.table()]
-        *others, last = (
-            wide_table(self.shown, self.varied, name, self.title(name))
-            if len(self.varied) > 2
-            else self.tables(name, name)[name]
-            for name in self._main_metrics
+        tables: list[Table] = []
+        for name in self._main_metrics:
+            if rows or columns or len(self.varied) <= 2:
+                tables += self.tables(name, name, rows, columns).values()
+            else:
+                tables.append(wide_table(self.shown, self.varied, name, self.title(name)))
+        *others, last = tables
+        groups = (
+            self.groups if SEED not in (rows, columns) else grouped(self.rows, [*self.varied, SEED])
         )
-        caption = self._caption(self.groups.values(), self._main_metrics)
-        last = replace(last, note=last.note or self.with_training(caption))
-        return [*(replace(table, note="") for table in others), last]
+        caption = self._with_training(self._caption(groups.values(), self._main_metrics))
+        return [*(replace(table, note="") for table in others), replace(last, note=caption)]
 
     def table(self, columns: Sequence[str] | None = None) -> Table:
         columns = [columns] if isinstance(columns, str) else columns
         metrics = require_metrics(self.rows, columns or self._main_metrics)
-        titles = {name: self._quantity(name) for name in metrics}
-        caption = self.with_training(self._caption(self.groups.values(), metrics))
+        titles = {name: self.quantity(name) for name in metrics}
+        caption = self._with_training(self._caption(self.groups.values(), metrics))
         return long_table(self.groups, self.varied, self.selection, titles, caption)
 
-    def tables(self, metric: str, stem: str) -> dict[str, Table]:
-        pivots, tables = self._pivots(metric), dict[str, Table]()
+    def tables(
+        self, metric: str, stem: str, x: str | None = None, y: str | None = None
+    ) -> dict[str, Table]:
+        pivots = self._pivots(metric, x, y)
+        tables: dict[str, Table] = {}
         for k, grid in enumerate(pivots, 1):
             columns = [column_label(grid, v) or metric_label(metric) for v in grid.column_values]
-            texts = format_cells(grid.groups, metric)
+            texts = format_cells(grid.groups)
             rows = [
                 [value_words(grid.rows, row)]
                 + [texts.get((row, v), "") for v in grid.column_values]
                 for row in grid.row_values
             ]
             title = ", ".join(filter(None, [self.title(metric), fixed_text(grid)]))
-            caption = self.with_training(self._caption(grid.groups.values(), [metric]))
+            caption = self._with_training(self._caption(grid.groups.values(), [metric]))
             table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables
 
     def chart(self, metric: str, *others: str, x: str | None = None) -> Chart:
-        metrics, table = [metric, *others], self._pivots(metric, x)[0]
+        metrics = [metric, *others]
+        table = self._pivots(metric, x)[0]
         x_values = parse_numbers(table.row_values)
         kind: Kind = "line" if x_values else "bar"
         seeds = len(swept_values(self.rows).get(SEED, ()))
@@ -143,7 +193,7 @@ class Display:
             panels=[p for name in metrics for p in self._panels(name, self._pivots(name, x))],
             log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
             discrete=True,
-            title=f"Final {' and '.join(map(self._quantity, metrics))}",
+            title=f"Final {' and '.join(map(self.quantity, metrics))}",
             caption=self._caption(
                 table.groups.values(), metrics, spread if kind == "paired" else _DEVIATION
             ),
@@ -153,7 +203,8 @@ class Display:
         """Return a metric over two settings, by default numeric, with panels for the other ones."""
         numeric = self._numeric_settings()
         unused = iter([name for name in numeric if name not in (x, y)])
-        x, y = x or next(unused, None), y or next(unused, None)
+        x = x or next(unused, None)
+        y = y or next(unused, None)
         if x is None or y is None:
             raise ValueError(
                 "a heat map needs two swept settings with several numbers each, besides the seed; "
@@ -161,7 +212,7 @@ class Display:
             )
         if x == y:
             raise ValueError(f"x and y are both {x!r:.200}; name two different settings")
-        pivots = pivot(measuring(self.shown, metric), x, y)
+        pivots = self._pivots(metric, x, y)
         heights = positions_of(y, pivots[0].column_values)
         panels = [
             replace(
@@ -174,38 +225,43 @@ class Display:
             )
             for panel in self._panels(metric, pivots)
         ]
-        caption = self._caption(pivots[0].groups.values(), [metric], "Mean over {} seeds.")
+        complete = [group for group in pivots[0].groups.values() if not group.failed]
+        caption = self._caption(complete, [metric], "Mean over {} seeds.")
         if any(row.error for row in self.rows):
             caption += " In the gray cells, runs diverged or did not finish."
         return Chart(
             kind="heatmap",
             x=setting_label(x),
             panels=panels,
-            value=self._quantity(metric),
-            title=f"Final {self._quantity(metric)}",
+            value=self.quantity(metric),
+            title=f"Final {self.quantity(metric)}",
             caption=caption,
         )
 
     def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
-        return panels_of(self.rows, metric, self._quantity(metric), pivots)
+        return panels_of(self.rows, metric, self.quantity(metric), pivots)
 
-    def _pivots(self, metric: str, x: str | None = None) -> list[Pivot]:
-        return pivot(measuring(self.shown, metric), x or self.axis)
+    def _pivots(self, metric: str, x: str | None, y: str | None = None) -> list[Pivot]:
+        if not self.shown[0].values:
+            return [pivot_by_name(self.shown, metric)]
+        return pivot(self.shown, x if x or y else self.axis, y, metric)
 
-    def _quantity(self, metric: str) -> str:
+    def quantity(self, metric: str) -> str:
         return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
 
     def _caption(
         self, groups: Collection[Group], metrics: Collection[str], spread: str = _DEVIATION
     ) -> str:
         """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
-        counts = {
-            sum(not failure_of(row.error).is_exception for row in group.rows) for group in groups
-        }
-        fewest, most = min(counts - {0}, default=0), max(counts)
+        counts = {len(group.rows) - group.failed for group in groups}
+        fewest = min(counts - {0}, default=0)
+        most = max(counts, default=0)
         seeds = f"{fewest} to {most}" if fewest < most else most
         sentences = [self.setup, spread.format(seeds) if most > 1 else ""]
-        if "seconds" in metrics and untimed_differences(set(self.works)):
+        if any(0 < group.failed < len(group.rows) for group in groups):
+            finished = sum(row.error is None for row in self.rows)
+            sentences.append(f"Means include only finished runs: {finished} of {len(self.rows)}.")
+        if "seconds" in metrics and untimed_differences(set(self.works.values())):
             sentences.append(f"{EQUAL_TIME_NOTE}.")
         if raised := sum(failure_of(row.error).is_exception for row in self.rows):
             sentences.append(f"Unfinished: {raised} of {len(self.rows)} runs raised an exception.")
@@ -218,14 +274,14 @@ class Display:
             sentences.append(f"No best value in {count} of {total} combinations: {NONE_REMAINS}.")
         return " ".join(filter(None, [*sentences, self.shortfall, self.selection.note]))
 
-    def with_training(self, caption: str) -> str:
+    def _with_training(self, caption: str) -> str:
         """Add the optimizer, batch size and schedule, which only the captions of tables have."""
         return f"{self.setup} {self.training}".strip() + caption.removeprefix(self.setup)
 
     def title(self, metric: str) -> str:
         seconds = "Wall-clock seconds" if self.is_real else "Simulated seconds"
         titles = {"seconds": seconds, "epoch": "Epochs"}
-        return titles.get(metric, f"Final {self._quantity(metric)}")
+        return titles.get(metric, f"Final {self.quantity(metric)}")
 
     @property
     def _main_metrics(self) -> list[str]:

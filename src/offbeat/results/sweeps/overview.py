@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from ...charts.model import EMPTY_CELL, Table
 from ...runs.naming import setting_label, value_label, value_words, without_replaced
 from ..ranking.table import VALUE_EDGE_NOTE
-from .pivot import format_cells, measuring
+from .pivot import format_cells
 from .row import Group, Row, grouped, swept_values
 from .selection import Selection
 
@@ -17,7 +17,7 @@ def wide_table(rows: Sequence[Row], varied: Sequence[str], metric: str, title: s
     swept = swept_values(rows)
     across = max(varied, key=lambda name: len(swept[name]))
     down = [name for name in varied if name != across]
-    texts = format_cells(grouped(measuring(rows, metric), [*down, across]), metric)
+    texts = format_cells(grouped(rows, [*down, across], metric))
     head = [*map(setting_label, down), *(value_label(across, value) for value in swept[across])]
     lines = [
         [*map(value_words, down, key), *(texts.get((*key, value), "") for value in swept[across])]
@@ -34,7 +34,8 @@ def long_table(
     caption: str,
 ) -> Table:
     """Return a row for each group, and a column for each setting and each metric in `titles`."""
-    names, lines = [*varied, *selection.tuned], list[list[str]]()
+    names = [*varied, *selection.tuned]
+    lines: list[list[str]] = []
     for key, group in groups.items():
         values = group.rows[0].values if group.rows else dict(zip(varied, key, strict=True))
         edges = selection.edges_of(group.rows[0]) if group.rows else []
@@ -46,7 +47,7 @@ def long_table(
         caption += f" {VALUE_EDGE_NOTE}."
     rows = [row for group in groups.values() for row in group.rows]
     for metric in titles:
-        texts = format_cells(grouped(measuring(rows, metric), varied), metric)
+        texts = format_cells(grouped(rows, varied, metric))
         for key, line in zip(groups, lines, strict=True):
             line.append(texts.get(key, EMPTY_CELL))
     head = [*map(setting_label, names), *titles.values()]

@@ -11,6 +11,7 @@ from typing import Any
 from ...charts.summary import Summary, format_alike
 from ...experiments.metrics import GAP
 from ...runs.curves import PERCENT_METRICS, not_recorded, recorded_names
+from ...runs.outcome import summarize_labels
 from ...util.errors import Failure, failure_of
 from ..ranking.by_value import LEAST_TIME_RATIO
 from .row import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, grouped, swept_values
@@ -35,13 +36,17 @@ class Pivot:
 
 
 def pivot(
-    results: Sequence[Row], rows: str | None = None, columns: str | None = None
+    results: Sequence[Row],
+    rows: str | None = None,
+    columns: str | None = None,
+    metric: str | None = None,
 ) -> list[Pivot]:
     """Return one table per combination of the settings other than rows, columns and seed.
 
     Args:
         rows: the row setting. Defaults to the first swept setting other than the seed.
         columns: the column setting. Defaults to the next swept setting.
+        metric: what the groups average. Defaults to the accuracy, or else the loss.
 
     Raises:
         ValueError: if `rows` or `columns` is not a swept setting.
@@ -75,10 +80,24 @@ def pivot(
             columns=column_setting,
             row_values=swept[row_setting],
             column_values=swept[column_setting] if column_setting else [""],
-            groups={position: Group(rows=seeds) for position, seeds in table.items()},
+            groups={
+                position: Group(rows=seeds, metric=metric) for position, seeds in table.items()
+            },
         )
         for key, table in tables.items()
     ]
+
+
+def pivot_by_name(results: Sequence[Row], metric: str) -> Pivot:
+    """Return one column with a group for each name in `Row.cell`, for rows without settings."""
+    names = list(dict.fromkeys(row.cell for row in results))
+    groups = {
+        (name, ""): Group(rows=[row for row in results if row.cell == name], metric=metric)
+        for name in names
+    }
+    return Pivot(
+        fixed={}, rows="", columns=None, row_values=names, column_values=[""], groups=groups
+    )
 
 
 def tabulated_metric(results: Sequence[Row]) -> str:
@@ -123,43 +142,37 @@ def _times_differ(results: Sequence[Row]) -> bool:
     return max(times, default=0) > LEAST_TIME_RATIO * min(times, default=0)
 
 
-def measuring(results: Sequence[Row], metric: str) -> list[Row]:
-    """Copy a metric to where `pivot` looks: to `accuracy` if it is a fraction, or else `loss`."""
-    if metric in PERCENT_METRICS:
-        return [replace(row, accuracy=row.get(metric)) for row in results]
-    return [replace(row, accuracy=math.nan, loss=row.get(metric)) for row in results]
-
-
-def format_groups(table: Pivot, metric: str) -> dict[tuple[str, str], str]:
-    """Like `format_cells`, but as "96.4 ±0.7", for the terminal."""
-    texts = format_cells(table.groups, metric)
-    return {place: text.replace("± ", "±") for place, text in texts.items()}
-
-
-def format_cells(groups: Mapping[Any, Group], metric: str) -> dict[Any, str]:
-    """Format each group as "96.4 ± 0.7", "96.4 ± 0.7, missed the target" or "1 of 3 diverged".
-
-    `metric` is the one that the table's title names.
-    """
+def format_cells(groups: Mapping[Any, Group]) -> dict[Any, str]:
+    """Format each group as "96.4 ± 0.7", "96.4, 1 of 3 diverged" or "diverged"."""
     texts = {place: failure_text(group) for place, group in groups.items()}
-    finished = {place: group for place, group in groups.items() if not group.failed}
-    losses = [Summary(row.loss for row in group.rows) for group in finished.values()]
-    for (place, group), text in zip(finished.items(), format_alike(losses, 3), strict=True):
-        if not any(math.isnan(row.accuracy) for row in group.rows):
-            text = Summary(100 * row.accuracy for row in group.rows).text(".1f")
-        elif metric in PERCENT_METRICS:  # Only other problems in the table have an accuracy.
-            text = f"loss {text}"
-        texts[place] = ", ".join(filter(None, [text, group.shortfall]))
+    finished = {place: group for place, group in groups.items() if group.failed < len(group.rows)}
+    # A problem without an accuracy shows its loss among the accuracies of other problems.
+    numbers = [
+        replace(group, metric="loss") if group.metric in PERCENT_METRICS else group
+        for group in finished.values()
+    ]
+    number_texts = format_alike([_cell_summary(group) for group in numbers], 3)
+    for (place, group), text in zip(finished.items(), number_texts, strict=True):
+        if group.metric in PERCENT_METRICS:
+            percent = Summary(100 * value for value in _cell_summary(group).values)
+            text = f"loss {text}" if math.isnan(percent.mean) else percent.text(".1f")
+        texts[place] = ", ".join(filter(None, [text, texts[place], group.shortfall]))
     return texts
+
+
+def _cell_summary(group: Group) -> Summary:
+    return group._summary.out_of(len(group.rows))
 
 
 def failure_text(group: Group) -> str:
     """Return "diverged", "1 of 3 failed" or "stopped", or "" if no run has an error."""
-    errors = [row.error for row in group.rows if row.error is not None]
-    if (kinds := set(map(failure_of, errors))) <= {Failure.STOPPED}:
-        return "stopped" if errors else ""
-    word = "diverged" if kinds == {Failure.DIVERGED} else "failed"
-    return word if len(errors) == len(group.rows) else f"{len(errors)} of {len(group.rows)} {word}"
+    kinds = {failure_of(row.error) for row in group.rows if row.error}
+    word = "failed"
+    if kinds == {Failure.STOPPED}:
+        word = "stopped"
+    elif kinds == {Failure.DIVERGED}:
+        word = "diverged"
+    return summarize_labels([word if row.error else None for row in group.rows])
 
 
 def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

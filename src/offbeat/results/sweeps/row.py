@@ -78,9 +78,14 @@ class Row:
 
 @dataclass(frozen=True, kw_only=True)
 class Group:
-    """Rows that differ only in their seed."""
+    """Rows that differ only in their seed. Tables and figures both show their `mean`.
+
+    Args:
+        metric: what `mean` and `spread` describe. Defaults to `Row.measured`.
+    """
 
     rows: Sequence[Row]
+    metric: str | None = None
 
     @property
     def failed(self) -> int:
@@ -94,17 +99,29 @@ class Group:
 
     @property
     def mean(self) -> float:
-        return Summary(row.measured for row in self.rows).mean
+        """The mean of the runs that finished, or NaN if none did."""
+        return self._summary.mean
 
     @property
     def spread(self) -> float:
-        """The sample standard deviation, or NaN for a single row."""
-        return Summary(row.measured for row in self.rows).deviation
+        """The sample standard deviation of the runs that finished, or NaN for fewer than two."""
+        return self._summary.deviation
+
+    @property
+    def _summary(self) -> Summary:
+        return Summary(self._value_of(row) for row in self.rows if row.error is None)
+
+    def _value_of(self, row: Row) -> float:
+        """Return a row's metric, or NaN if its run did not finish."""
+        if row.error is not None:
+            return math.nan
+        return row.get(self.metric) if self.metric else row.measured
 
 
 def row_fields(run: Run) -> dict[str, Any]:
     """Return the fields of `Row` that a run determines."""
-    last, staleness = run.metrics[-1], run.staleness
+    last = run.metrics[-1]
+    staleness = run.staleness
     return {
         **{name: last[name] for name in ROW_METRICS if name in COLUMNS},
         "seconds": run.seconds,
@@ -156,17 +173,20 @@ def swept_values(cells: Sequence[HasValues]) -> dict[str, list[str]]:
     return {name: list(dict.fromkeys(cell.values[name] for cell in cells)) for name in names}
 
 
-def grouped(rows: Sequence[Row], names: Sequence[str]) -> dict[tuple[str, ...], Group]:
+def grouped(
+    rows: Sequence[Row], names: Sequence[str], metric: str | None = None
+) -> dict[tuple[str, ...], Group]:
     """Return the rows that share each combination of the named settings' values."""
     by_values: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
         by_values.setdefault(tuple(row.values[name] for name in names), []).append(row)
-    return {values: Group(rows=members) for values, members in by_values.items()}
+    return {values: Group(rows=members, metric=metric) for values, members in by_values.items()}
 
 
 def no_effect_notes(rows: Sequence[Row]) -> list[str]:
     """Name the swept settings of the optimizer whose values all gave the same loss."""
-    swept, notes = list(rows[0].values), list[str]()
+    swept = list(rows[0].values)
+    notes: list[str] = []
     for name in (name for name in swept if name.startswith("optimizer.")):
         groups = grouped(rows, [other for other in swept if other != name]).values()
         judged = [g.rows for g in groups if len(g.rows) > 1 and not all(r.error for r in g.rows)]
