@@ -100,7 +100,7 @@ def collect_warnings(notes: list[str]) -> Generator[None]:
         if not issubclass(category, AnalysisWarning):
             show_warning(message, category, *location)
         elif category not in seen_categories and str(message) not in notes:
-            notes.append(str(message))
+            notes.append(message.args[0] if isinstance(message, Warning) else message)
         seen_categories.add(category)
 
     reason = "Collect the warnings of an analysis for its report"

@@ -17,6 +17,7 @@ from ..problems.supervised import penalty_of
 from ..runs.run import Run
 from ..simulator.other_releases import differing_loss
 from ..training.evaluation import training_sample
+from ..util.notices import Note, NoteKind
 from .objective import AnalysisWarning, accelerators_of, seeded_generators
 
 TOLERANCE = 1e-3
@@ -24,7 +25,6 @@ TOLERANCE = 1e-3
 COARSE_TOLERANCE = 3e-2
 """The same for 16-bit models, and for accelerators, which may round their operands as much."""
 CHANGED = "the code or data has changed since the run"
-"""The start of the warning. A saved analysis has it in its notes."""
 
 
 class ChangedProblemWarning(AnalysisWarning):
@@ -93,10 +93,11 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
             advice = "restore them, pass the original to analyze(..., problem=...), or train again"
             if has_given_problem(run):
                 advice = "the given problem must have the model and data that this run trained"
-            misses.append(
+            fact = (
                 f"{CHANGED}: its final model now has {name} loss {found:.5g}, but it recorded "
-                f"{recorded:.5g}; {advice}"
+                f"{recorded:.5g}"
             )
+            misses.append(Note(f"{fact}; {advice}", NoteKind.CHANGED_PROBLEM))
         else:
             return misses[0]
     return None

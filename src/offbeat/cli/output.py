@@ -11,10 +11,10 @@ from rich.markup import escape
 from ..core.method import Method
 from ..experiments.description import has_staleness
 from ..experiments.metrics import PENALTY
-from ..runs.notes import Unrepeatable
 from ..runs.outcome import stop_text
 from ..runs.run import Run
 from ..runs.setting_text import gradient_text, problem_name
+from ..util.notices import NoteKind, of_kind
 from .main import drop_output
 
 MODE_LABELS = {
@@ -64,7 +64,7 @@ def print_summary(run: Run, directory: Path | None, command: str | None) -> None
     lines = summary_lines(run)
     if directory is not None:
         lines.append(("saved in", str(directory)))
-    if command is not None and not any(isinstance(note, Unrepeatable) for note in run.notes):
+    if command is not None and not of_kind(NoteKind.UNREPEATABLE, run.notes):
         lines.append(("repeat", command))
     print_named_lines(lines)
 

@@ -30,7 +30,7 @@ from ..runs.naming import LR_SETTING
 from ..runs.run import Run, load_run
 from ..textio import yaml12
 from ..util.labels import label
-from ..util.notices import join_names, say
+from ..util.notices import NoteKind, join_names, of_kind, say, with_advice
 from ..util.userfile import import_references
 from .storage.directory import has_comparison, saved_manifest
 from .storage.growth import TUNED_KEY
@@ -176,10 +176,11 @@ def _with_mark(row: Candidate, match: _EarlierRow, seeds: Sequence[int]) -> Cand
             method = replace_nested(method, setting.partition(".")[2], value)
     edits = _edits(match.run, replace(row.experiment, method=method), seeds)
     if edits:
-        note = f"{OTHER_CODE}: {', '.join(dict.fromkeys(edits))}; remove tuned to tune again"
+        fact = f"{OTHER_CODE}: {', '.join(dict.fromkeys(edits))}"
+        note = with_advice(fact, "remove tuned to tune again", NoteKind.OTHER_CODE)
         return row._replace(notes=[note])
     # The match may itself have taken its values from before an edit.
-    return row._replace(notes=[note for note in match.run.notes if note.startswith(OTHER_CODE)])
+    return row._replace(notes=of_kind(NoteKind.OTHER_CODE, match.run.notes))
 
 
 def _edits(run: Run, experiment: Experiment, seeds: Sequence[int]) -> list[str]:

@@ -26,7 +26,7 @@ from ..results.rows.target import Target
 from ..runs.run import Run
 from ..system.shell import path_literal
 from ..util.errors import Failure
-from ..util.notices import for_caller, say
+from ..util.notices import Note, for_caller, say
 from ..util.progress import Counter, count_runs
 from .grids import Grids
 from .storage.directory import (
@@ -261,8 +261,8 @@ def _error_of(
     if failed is not None:
         return failed
     if interrupted and len(outcomes) < seed_count:
-        return Failure.INTERRUPTED.value
+        return Note("interrupted", Failure.INTERRUPTED)
     if rate is None:
         cause = next((trial.error for trial in trials if trial.error), "a metric was not finite")
-        return f"{Failure.NO_RATE}: {cause}"
+        return Note(f"{Failure.NO_RATE}: {cause}", Failure.NO_RATE)
     return None

@@ -20,7 +20,7 @@ from ..core.method import Method, NextRound
 from ..core.node import Node
 from ..core.suspensions import GradientRequest, Meet, PeerLost, Receive, Sleep
 from ..methods.elastic import supports_min_workers
-from ..util.errors import RoleError, RunError, user_code_location
+from ..util.errors import Failure, RoleError, RunError, user_code_location
 from .causes import CANCELLED, Cause, Kind
 from .executor import TaskExecutor
 from .mailbox import Mailbox
@@ -340,7 +340,8 @@ class Scheduler:
         frame = self._frame_to_report(raised)
         in_method = f" ({frame.filename.rsplit('/', 1)[-1]}:{frame.lineno})"
         place = user_code_location(raised) or in_method
-        raise RoleError(f"{where} raised {type(raised).__name__}: {raised}{place}") from raised
+        text = f"{where} raised {type(raised).__name__}: {raised}{place}"
+        raise RoleError(text, failure=Failure.EXCEPTION) from raised
 
     def _frame_to_report(self, raised: BaseException) -> traceback.FrameSummary:
         """Return the innermost frame in the method's file, or else the innermost frame."""

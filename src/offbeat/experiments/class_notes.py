@@ -11,6 +11,7 @@ from torch.utils.data import Dataset
 
 from ..core.method import Method
 from ..problems import Data, Problem, Samples
+from ..util.notices import Note, NoteKind, of_kind
 from ..util.plain_classes import declaration_advice, extra_attributes, plain_parts
 
 
@@ -19,8 +20,9 @@ def with_class_notes(notes: Sequence[str], *values: Any) -> list[str]:
     result = list(notes)
     for part in (part for value in values for part in plain_parts(value)):
         start = f"{type(part).__name__} has no @dataclass of its own"
-        if not any(note.startswith(start) for note in result):
-            result += [f"{start}, so {effect}" for effect in _unseen_attributes(part)]
+        kind = f"{NoteKind.PLAIN_CLASS} {type(part).__name__}"
+        if not of_kind(kind, result):
+            result += [Note(f"{start}, so {effect}", kind) for effect in _unseen_attributes(part)]
     return result
 
 

@@ -24,6 +24,7 @@ from ..experiments.serialization import to_config
 from ..runs.run import Metrics
 from ..util.errors import Failure, failure_of
 from ..util.labels import optimizer_class
+from ..util.notices import Note
 from ..util.version import __version__
 from .storage import read_result, write_result
 from .tasks import Outcome, Task, TrialTask
@@ -137,7 +138,8 @@ class EarlyStopping:
                 yield task, result
         for candidate in waiting:
             for task in candidate.tasks:
-                yield task, task.stopped(candidate.reason_to_stop() or Failure.STOPPED.value)
+                reason = candidate.reason_to_stop() or Failure.STOPPED.value
+                yield task, task.stopped(Note(reason, Failure.STOPPED))
 
     def _add_candidates(self, tasks: Sequence[TrialTask[Any]]) -> list[_Candidate]:
         """Group the tasks into candidates, and add each candidate to the list of its rivals."""

@@ -16,6 +16,7 @@ from typing import Literal
 from ..compression import Identity
 from ..core.method import Method
 from ..system.shell import quote
+from ..util.notices import Note, NoteKind
 
 Operation = Literal["all-reduce", "all-gather", "send and receive"]
 
@@ -42,7 +43,7 @@ DELAY_METHODS = ("DelayCompensatedSGD", "AdaptiveDelayCompensatedSGD", "DelayAda
 """These correct for staleness, so a run with `delay` gets `UNSEEN_DELAY_NOTE`."""
 UNSEEN_DELAY = "can see the staleness of workers, not of delay"
 DELAY_ADVICE = "use about delay + 1 workers instead"
-UNSEEN_DELAY_NOTE = f"the method {UNSEEN_DELAY}; {DELAY_ADVICE}"
+UNSEEN_DELAY_NOTE = Note(f"the method {UNSEEN_DELAY}; {DELAY_ADVICE}", NoteKind.UNSEEN_DELAY)
 """A saved run of a subclass has nothing but this note to show that it is such a method."""
 OFFLOADING_METHODS = ("DiLoCo", "StreamingDiLoCo", "SparseLoCo")
 """These and their subclasses can keep their outer state in host memory."""

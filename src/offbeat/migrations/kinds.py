@@ -29,7 +29,7 @@ _NOTES = {
     "suboptimality fell to": NoteKind.WRONG_OPTIMUM,
     "tuned for other code": NoteKind.OTHER_CODE,
     "schedule:": NoteKind.UNFIT_SCHEDULE,
-    "the method DELAYTEXT": NoteKind.UNSEEN_DELAY,
+    "the method can see the staleness of workers": NoteKind.UNSEEN_DELAY,
     "the schedule's length followed the budget": NoteKind.UNREPEATABLE,
     "the script resumed from a checkpoint": NoteKind.RESUMED,
     "the training loss is an estimate": NoteKind.ESTIMATED_LOSS,

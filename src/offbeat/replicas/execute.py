@@ -20,7 +20,8 @@ from ..runs.run import Metrics, Run
 from ..simulator.checkpoints import with_checkpoints
 from ..simulator.isolation import outside_callers_modes
 from ..simulator.simulation import Simulation
-from ..util.errors import user_code_location
+from ..util.errors import Failure, user_code_location
+from ..util.notices import Note
 from .grouping import can_share
 from .simulation import ReplicaSimulation, StopRule
 
@@ -147,7 +148,8 @@ def _simulate(
         return stopped.args[0]
     except Exception as error:
         text = f"{type(error).__name__}: {' '.join(str(error).split())}"
-        return safe_message(text.removesuffix(": "), experiment) + user_code_location(error)
+        text = safe_message(text.removesuffix(": "), experiment) + user_code_location(error)
+        return Note(text, Failure.EXCEPTION)
     if run.stop == "interrupted":
         raise KeyboardInterrupt
     return run

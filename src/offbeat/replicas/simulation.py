@@ -197,7 +197,7 @@ class ReplicaSimulation(Simulation):
                     )
                 except Diverged as error:
                     self._measure([replica], final=True)
-                    self._finish(replica, "error", str(error))
+                    self._finish(replica, "error", error.as_note())
             if not self._running:
                 raise _AllEnded
         self._losses.fromlist(losses)

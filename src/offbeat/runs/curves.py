@@ -24,6 +24,7 @@ from ..experiments.metrics import (
 )
 from ..experiments.work import untimed_differences, work_of
 from ..util.errors import Failure, failure_of
+from ..util.notices import NoteKind, of_kind
 from .outcome import (
     History,
     Shortfall,
@@ -64,11 +65,13 @@ OFF_TARGET = "ended off the target"
 UNUSED_WORK = "ended within a round"
 """The label of a run whose last gradients never reached its model."""
 OTHER_CODE = "tuned for other code"
-"""The label of a run whose values were selected before an edit. Its note begins with it."""
+"""The label of a run whose values were selected before an edit."""
+EPOCHS_FACT = (
+    "A simulated gradient takes equally long at every batch size, so runs are compared in epochs."
+)
 EPOCHS_NOTE = (
-    "A simulated gradient takes equally long at every batch size, so runs are compared in epochs. "
-    "To compare times, run each batch size with its own cluster.compute.seconds, and report the "
-    "results together."
+    f"{EPOCHS_FACT} To compare times, run each batch size with its own cluster.compute.seconds, "
+    "and report the results together."
 )
 
 _MEASURED_ON_SPLIT = ("loss", "accuracy", "perplexity", "bleu")
@@ -141,7 +144,7 @@ def caveats(run: History) -> list[Shortfall]:
     note = off_target_note(run)
     ending = Shortfall(OFF_TARGET, note) if note else run.shortfall
     unused = [Shortfall(UNUSED_WORK, text)] if (text := unused_work_note(run)) else []
-    edits = [Shortfall(OTHER_CODE, note) for note in run.notes if note.startswith(OTHER_CODE)]
+    edits = [Shortfall(OTHER_CODE, note) for note in of_kind(NoteKind.OTHER_CODE, run.notes)]
     return ([ending] if ending else []) + edits + artifacts_of(run) + unused
 
 

@@ -35,12 +35,15 @@ from ..experiments.parsing.config_file import dump_settings, read_settings
 from ..experiments.saved import (
     SavedExperiment,
 )
+from ..migrations.kinds import read_error, read_notes
 from ..migrations.runs import RUN, SavedRun
 from ..system.shell import quote
 from ..tensors.parameters import Layout
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
+from ..util.errors import error_fields
 from ..util.files import PARTIAL_PREFIX, atomic_write, write_text
+from ..util.notices import note_fields
 from ..util.version import __version__
 from .frozen import Frozen
 from .outcome import History
@@ -94,8 +97,8 @@ def write_run(
         "mode": run.mode,
         "seconds": run.seconds,
         "stop": run.stop,
-        "error": run.error,
-        "notes": run.notes,
+        **error_fields(run.error),
+        **note_fields(run.notes),
         "description": run.description.record(),
         "versions": getattr(run, "_versions", None) or versions(),
         "fused_conv": run.fused_conv,
@@ -165,7 +168,9 @@ def read_run(folder: Path, *, with_trace: bool = True) -> dict[str, Any]:
         RUN.upgrade(version, SavedRun(folder, record, config, rows))
         names, shapes = record["layout"]["names"], record["layout"]["shapes"]
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
-        outcome = {name: record[name] for name in ("mode", "seconds", "stop", "error", "notes")}
+        outcome = {name: record[name] for name in ("mode", "seconds", "stop")}
+        outcome["error"] = read_error(record)
+        outcome["notes"] = read_notes(record)
         outcome["inputs"] = record["inputs"] if is_record(record["inputs"] or {}) else None
         outcome["fused_conv"] = record["fused_conv"] is True
         outcome["_proof_failure"] = record["proof_failure"]

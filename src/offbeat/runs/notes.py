@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextvars import ContextVar
 
 from ..experiments.experiment import Experiment
-from ..util.notices import Printed, say
+from ..util.notices import Printed, other_than, say
 from .curves import caveats
 from .outcome import off_target_note
 from .run import Run
@@ -16,10 +16,6 @@ CALLER_SUMMARIZES = ContextVar("caller_summarizes", default=False)
 """Set by a command that shows the failures and notes of a result in its own way."""
 
 _NUMBER = re.compile(r"-?\d([\d,.]*\d)?(e[-+]?\d+)?")
-
-
-class Unrepeatable(str):
-    """A note that says why a new run with the same settings would not repeat a run."""
 
 
 def print_failure_and_notes(run: Run) -> None:
@@ -52,13 +48,12 @@ def equal_speed_notes(experiment: Experiment) -> list[str]:
 def other_notes(run: Run) -> tuple[str, ...]:
     """Return a run's notes, except the one on how it fell short, which tables report."""
     ending = run.shortfall.text if run.shortfall else off_target_note(run)
-    return tuple(note for note in run.notes if note != ending)
+    return tuple(other_than(run.notes, [ending] if ending else []))
 
 
 def notes_beyond_caveats(run: Run) -> list[str]:
     """Return a run's notes, except the `caveats` that a comparison lists below its table."""
-    listed = {caveat.text for caveat in caveats(run)}
-    return [note for note in run.notes if note not in listed]
+    return other_than(run.notes, [caveat.text for caveat in caveats(run)])
 
 
 def merged_notes(notes: Mapping[str, Sequence[str]], printed: Iterable[str] = ()) -> list[str]:

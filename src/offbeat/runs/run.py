@@ -32,7 +32,7 @@ from ..experiments.saved import (
 from ..experiments.serialization import safe_message
 from ..experiments.stops import Stop
 from ..tensors.parameters import Layout
-from ..util.notices import say
+from ..util.notices import Note, kind_of, other_than, say
 from .curves import (
     PROGRESS_COLUMNS,
     caveats,
@@ -139,7 +139,7 @@ class Run:
             self.inputs = record_code(experiment) if self.inputs is None else self.inputs
             self._default_dtype = self._default_dtype or torch.get_default_dtype()
             if self.error:
-                self.error = safe_message(self.error, experiment)
+                self.error = Note(safe_message(self.error, experiment), kind_of(self.error))
                 self.traceback = safe_message(self.traceback, experiment)
         # Give every row the same extra metrics, with NaN where one was not recorded.
         blank = dict.fromkeys((name for row in self.metrics for name in row.extra), math.nan)
@@ -148,9 +148,10 @@ class Run:
         shortfall = None if self.stop in EXTERNAL_STOP_LABELS else self.shortfall
         note = shortfall.text if shortfall else off_target_note(self)
         artifacts = (artifact.text for artifact in artifacts_of(self))
-        for text in (*artifacts, note, unused_work_note(self), optimum_note(self)):
-            if text and text not in self.notes:
-                self.notes = [*self.notes, text]
+        derived = filter(None, (*artifacts, note, unused_work_note(self), optimum_note(self)))
+        new = other_than(derived, self.notes)
+        if new:
+            self.notes = [*self.notes, *new]
 
     @property
     def shortfall(self) -> Shortfall | None:

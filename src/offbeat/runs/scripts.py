@@ -24,18 +24,22 @@ from ..tensors.parameters import Layout
 from ..util.credentials import hide_in_command
 from ..util.earlier import keep_earlier
 from ..util.labels import label
+from ..util.notices import Note, NoteKind
 from .files import RUN_FILES
 from .locks import lock_run_directory
 from .run import UNFINISHED, Metrics, Run, load_run
 
 RUNNING_NOTE = "the job is still running or was killed"
-RESUMED_NOTE = "the script resumed from a checkpoint, and steps count from there"
+RESUMED_NOTE = Note(
+    "the script resumed from a checkpoint, and steps count from there", NoteKind.RESUMED
+)
 CONTINUED_NOTE = (
     "the job resumed from a checkpoint at {:,.1f} s. The curves include the earlier attempts, with "
     "the steps that were lost and repeated; the timeline and the waiting times cover the last one"
 )
-ESTIMATED_LOSS_NOTE = (
-    "the training loss is an estimate for the consensus; worker_loss is the measured one"
+ESTIMATED_LOSS_NOTE = Note(
+    "the training loss is an estimate for the consensus; worker_loss is the measured one",
+    NoteKind.ESTIMATED_LOSS,
 )
 _JOB_FILES = ("run.json", *RUN_FILES, "workers.csv", "tensorboard", "wandb")
 

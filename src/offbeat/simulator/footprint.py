@@ -22,7 +22,7 @@ from ..tensors.vectors import LARGE
 from ..topology import neighbors
 from ..training.experiment_setup import ExperimentSetup
 from ..util.devices import is_out_of_memory
-from ..util.errors import RunError
+from ..util.errors import Failure, RunError
 from .equal_workers import has_equal_workers, lacks_only_declaration
 
 NODE_BYTES = 6000
@@ -145,4 +145,5 @@ def explain_out_of_memory(backend: str = "serial") -> Generator[None]:
                 f", or pass --evaluator serial, because the {backend} backend may compute several "
                 "gradients at once"
             )
-        raise RunError(f"the simulation ran out of memory; {advice}") from error
+        text = f"the simulation ran out of memory; {advice}"
+        raise RunError(text, failure=Failure.EXCEPTION) from error

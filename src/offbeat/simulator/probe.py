@@ -21,7 +21,7 @@ from ..experiments.identity.digest import crc
 from ..experiments.identity.other_machines import this_machine
 from ..experiments.identity.reachable import keeping_generators
 from ..problems.batch import leaves
-from ..util.errors import RunError, failure_of
+from ..util.errors import RunError
 from ..util.version import __version__
 from .isolation import outside_callers_modes
 from .simulation import LARGE_BYTES, Simulation
@@ -125,7 +125,7 @@ class _Beginning(Simulation):
                 with torch.nn.modules.module.register_module_forward_hook(watch):
                     splits = self._split_losses()
             except RunError as error:  # A divergence is a result too.
-                if failure_of(str(error)).is_exception:
+                if error.failure.is_exception:
                     raise
             finally:
                 self.scheduler.close()

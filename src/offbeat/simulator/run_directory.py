@@ -48,7 +48,7 @@ from ..training.experiment_setup import Progress
 from ..util.arguments import quoted
 from ..util.earlier import keep_earlier
 from ..util.errors import Failure, failure_of, user_code_location
-from ..util.notices import say
+from ..util.notices import Note, say
 from .checkpoints import Checkpointing
 from .other_releases import changed_metric, failed_under_other_release, has_model_of_other_release
 from .probe_record import Variant, check_probes, record_with_probe
@@ -147,7 +147,9 @@ def simulate_in(
                 f"{Failure.CUT_SHORT} {type(error).__name__}: {error}{user_code_location(error)}"
             )
             try:
-                run = complete(simulation.failed_run(" ".join(reason.split())))
+                run = complete(
+                    simulation.failed_run(Note(" ".join(reason.split()), Failure.CUT_SHORT))
+                )
                 say(f"partial results are in {save_partial(run, directory)}")
             except Exception as failure:  # Do not hide the original error.
                 say(f"cannot save the partial results: {failure}")

@@ -343,7 +343,7 @@ class Simulation(Executor):
             self._require_progress()
         except RunError as failure:
             self.stop, self._result.traceback = "error", user_traceback(failure)
-            return str(failure)
+            return failure.as_note()
         except KeyboardInterrupt:
             self.stop = "interrupted"
         except BaseException:

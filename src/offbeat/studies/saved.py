@@ -23,8 +23,9 @@ from ..migrations.studies import STUDY_RESULTS
 from ..runs.files import versions
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text
+from ..util.errors import Failure
 from ..util.files import write_text
-from ..util.notices import say
+from ..util.notices import Note, say
 from ..util.version import __version__
 from .adapting.own_problem import for_own_problem
 from .cells import Planner, parse_if_number
@@ -266,7 +267,9 @@ def _load_runs(planner: Planner, data: Measurements, manifest: Manifest, folder:
             key = _point_key(name, [*point.values(), seed])
             row = rows[key][0]
             history = list(map(_numbers, curves.get(key, ())))
-            record = Record(history=history, summary=_numbers(row), error=row["failure"] or None)
+            kind = Failure.DIVERGED if row["status"] == "diverged" else Failure.OTHER
+            error = Note(row["failure"], kind) or None
+            record = Record(history=history, summary=_numbers(row), error=error)
             record.shortfall = row.get("shortfall") or None
             record.directions = manifest.directions.get(name, {})
             run = Observation(planner.cell(name, point, seed), record, folder)

@@ -17,6 +17,7 @@ from ..tensors.parameters import SparseVector, Values
 from ..tensors.vectors import are_finite
 from ..util.errors import Diverged as Diverged
 from ..util.errors import Failure
+from ..util.notices import Note
 from .gradient_backends import PendingGradient
 
 DIVERGED_LOSS_RATIO = 1e4
@@ -120,9 +121,10 @@ def divergence_error(metrics: Sequence[Metrics]) -> str | None:
             "infinity, then for a batch in which one term of the loss has only ignored labels, "
             "and then the model and the loss"
         )
-    return (
+    return Note(
         f"{Failure.DIVERGED}: after {last.samples:,} samples the loss is {last.loss:.4g}, "
-        f"compared with {first.loss:.4g} at the start; lower the learning rate"
+        f"compared with {first.loss:.4g} at the start; lower the learning rate",
+        Failure.DIVERGED,
     )
 
 

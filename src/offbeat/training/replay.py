@@ -23,6 +23,7 @@ from ..experiments.experiment import Experiment
 from ..runs.files import load_parameters
 from ..runs.run import Run
 from ..tensors.parameters import Values
+from ..util.notices import Note
 from .determinism import deterministic_kernels, seeded
 from .experiment_setup import ExperimentSetup
 
@@ -86,6 +87,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             "the journals start at a checkpoint or a worker join: samples, steps and bytes are "
             "counted from that point"
         )
+    errors = list(replay.failures.values())
     return Run(
         experiment=experiment,
         mode="replay",
@@ -101,7 +103,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
         _latest=setup.latest,
         seconds=seconds,
         stop="journal",
-        error="; ".join(str(error) for error in replay.failures.values()) or None,
+        error=Note("; ".join(map(str, errors)), errors[0].failure) if errors else None,
         notes=notes,
     )
 

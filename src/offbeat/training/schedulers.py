@@ -10,6 +10,7 @@ from torch.optim.lr_scheduler import CyclicLR, LRScheduler, OneCycleLR, ReduceLR
 
 from ..experiments.experiment import Experiment
 from ..schedule import Schedule, TorchSchedule, _Decay
+from ..util.notices import Note, NoteKind
 
 
 class _StandIn(Optimizer):
@@ -117,34 +118,39 @@ def overrides_learning_rate(schedule: Schedule) -> bool:
     return bool(low) and low == high
 
 
+def unfit_schedule(text: str) -> list[str]:
+    """Return the note that a schedule does not fit its run."""
+    return [Note(f"schedule: {text}", NoteKind.UNFIT_SCHEDULE)]
+
+
 def sampling_notes(experiment: Experiment) -> list[str]:
     """Return a note if a scheduler's step counts workers that the method leaves idle."""
     schedule, workers = experiment.schedule, experiment.cluster.workers
     is_per_step = isinstance(schedule, TorchSchedule) and schedule.every == "step"
     if not is_per_step or (active := experiment.method.active_workers(workers)) == workers:
         return []
-    return [
-        f"schedule: a step is one batch from each of {workers} workers, but only {active} train "
+    return unfit_schedule(
+        f"a step is one batch from each of {workers} workers, but only {active} train "
         "at a time, so the scheduler steps less often than they do; use every='epoch'"
-    ]
+    )
 
 
 def schedule_length_notes(schedule: Schedule, samples: int) -> list[str]:
     """Return a note if a schedule's length is far from that of a run with this many samples."""
     if isinstance(schedule, _Factors) and 0 < samples < 0.9 * schedule.total < math.inf:
-        return [
-            f"schedule: the run ended after {samples / schedule.total:.0%} of the scheduler's "
+        return unfit_schedule(
+            f"the run ended after {samples / schedule.total:.0%} of the scheduler's "
             "total_steps; a step is one batch from every worker, or with every='epoch' an epoch"
-        ]
+        )
     if isinstance(schedule, _Factors) and samples and schedule.ends_early(samples):
-        return [
-            "schedule: the learning rate was below 1% of its peak for over half of the run; fewer "
+        return unfit_schedule(
+            "the learning rate was below 1% of its peak for over half of the run; fewer "
             "workers or smaller batches take more steps, so lengthen it or use every='epoch'"
-        ]
+        )
     total = schedule.total if isinstance(schedule, _Decay) else None
     if total is None or total >= 0.9 * samples:
         return []
-    return [
-        f"schedule: the learning rate was 0 for the last {1 - total / samples:.0%} of the run; "
+    return unfit_schedule(
+        f"the learning rate was 0 for the last {1 - total / samples:.0%} of the run; "
         "lengthen the schedule, or use a TorchSchedule for a cosine that rises again"
-    ]
+    )

@@ -18,6 +18,7 @@ from ..schedule import _WithWarmup
 from ..util.labels import changed_settings
 from ..util.numeric import unexpected_fractions
 from .experiment_setup import ExperimentSetup
+from .schedulers import unfit_schedule
 
 Links = Literal["equal", "unequal", "real"]
 """The workers' links in a simulation, or "real" in a real run, which ignores those settings."""
@@ -50,8 +51,8 @@ def _schedule_unit_notes(method: Any, setup: ExperimentSetup) -> Iterator[str]:
         batches = method.gathers(len(setup.workers)) * getattr(method, "local_accumulation", 1)
     update = batches * setup.batch_size
     if isinstance(schedule, _WithWarmup) and 0 < schedule.warmup < update:
-        yield (
-            f"schedule: warmup counts samples, and {schedule.warmup:g} is less than the {update:g} "
+        yield from unfit_schedule(
+            f"warmup counts samples, and {schedule.warmup:g} is less than the {update:g} "
             "of one update; if it is epochs, pass it as warmup_epochs=... instead"
         )
 

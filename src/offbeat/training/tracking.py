@@ -19,6 +19,7 @@ from ..experiments.tracked import TrainingState
 from ..problems.means import as_number
 from ..problems.seeding import GlobalRandomState
 from ..util.errors import user_code_location
+from ..util.notices import Note, NoteKind, other_than
 from .determinism import fork_generators, seeded
 from .experiment_setup import ExperimentSetup
 
@@ -157,12 +158,14 @@ class Tracker:
             with fork_generators(setup.initial.device), generators.active(advance=False):
                 return _as_columns(function(state))
         except Exception as error:
-            subject = f"track: {getattr(function, '__name__', type(function).__name__)} failed"
+            name = getattr(function, "__name__", type(function).__name__)
+            subject = f"track: {name} failed"
             reason = f"{type(error).__name__}: {error}{user_code_location(error)}"
             if not samples:
                 raise ValueError(f"{subject}: {reason}") from error
-            if not any(note.startswith(subject) for note in setup.notes):
-                setup.notes.append(f"{subject} at {samples:,} samples and gave NaN: {reason}")
+            text = f"{subject} at {samples:,} samples and gave NaN: {reason}"
+            note = Note(text, f"{NoteKind.FAILED_TRACKER} {name}")
+            setup.notes += other_than([note], setup.notes)
             return {}
 
 

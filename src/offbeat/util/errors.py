@@ -11,6 +11,8 @@ from pathlib import Path
 
 import torch
 
+from .notices import Note, kind_of
+
 _LIBRARY_DIRECTORIES = tuple(
     os.path.join(folder, "")
     for folder in (
@@ -24,32 +26,8 @@ _LIBRARY_DIRECTORIES = tuple(
 """The directories of the standard library, installed packages and offbeat itself."""
 
 
-class RunError(Exception):
-    """Raised when a run cannot continue. The message is a single line."""
-
-
-class Diverged(RunError):
-    """Raised when a loss, a gradient or the parameters are no longer finite."""
-
-
-class NotResumed(RunError):
-    """Raised when a run fails to resume. Its saved files are unchanged."""
-
-
-class TrainingFinished(RunError):
-    """Raised by `distribute` on a rank that joins a job with `min_workers` after it has ended."""
-
-
-class RoleError(RunError):
-    """Raised when a method's coroutine fails, or awaits something that `Node` did not provide."""
-
-
-class CaptureError(RunError, ValueError):
-    """Raised when saving a node in the middle of a round, or loading a mismatched state."""
-
-
 class Failure(StrEnum):
-    """The kind of a run's error."""
+    """The kind of a run's error. Its value is saved."""
 
     DIVERGED = "diverged"
     STOPPED = "stopped early"
@@ -68,6 +46,42 @@ class Failure(StrEnum):
         return self in (Failure.CUT_SHORT, Failure.EXCEPTION)
 
 
+class RunError(Exception):
+    """Raised when a run cannot continue. The message is a single line."""
+
+    failure = Failure.OTHER
+
+    def __init__(self, *args: object, failure: Failure | None = None) -> None:
+        super().__init__(*args)
+        self.failure = failure or self.failure
+
+    def as_note(self) -> Note:
+        """Return the `error` of the run that this exception ended."""
+        return Note(str(self), self.failure)
+
+
+class Diverged(RunError):
+    """Raised when a loss, a gradient or the parameters are no longer finite."""
+
+    failure = Failure.DIVERGED
+
+
+class NotResumed(RunError):
+    """Raised when a run fails to resume. Its saved files are unchanged."""
+
+
+class TrainingFinished(RunError):
+    """Raised by `distribute` on a rank that joins a job with `min_workers` after it has ended."""
+
+
+class RoleError(RunError):
+    """Raised when a method's coroutine fails, or awaits something that `Node` did not provide."""
+
+
+class CaptureError(RunError, ValueError):
+    """Raised when saving a node in the middle of a round, or loading a mismatched state."""
+
+
 _PREFIXES = (
     Failure.DIVERGED,
     Failure.STOPPED,
@@ -79,14 +93,21 @@ _PREFIXES = (
 
 
 def failure_of(error: str | None) -> Failure:
-    """Classify a run's error by its message, which is all that saved results have."""
+    """Return the kind of a run's error."""
     if not error:
         return Failure.NONE
+    if kind_of(error):
+        return Failure(kind_of(error))
     for kind in _PREFIXES:
         if error.startswith(kind):
             return kind
     is_exception = re.search(r"^\w+(:| \(|$)| raised \w+:|ran out of memory", error)
     return Failure.EXCEPTION if is_exception else Failure.OTHER
+
+
+def error_fields(error: str | None) -> dict[str, str | None]:
+    """Return the entries that save an error. `migrations.kinds.read_error` reads them."""
+    return {"error": error and str(error), "error_kind": error and failure_of(error).value}
 
 
 def is_failure(error: BaseException | None) -> bool:

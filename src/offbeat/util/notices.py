@@ -1,4 +1,4 @@
-"""Status messages on standard error, including reminders during long waits."""
+"""Notes, and status messages on standard error, including reminders during long waits."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ import zlib
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
+from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from .credentials import hide_credentials
 
@@ -37,21 +38,75 @@ class Printed(str):
     """A note of a run that was printed when it arose, and must not be printed again."""
 
 
-class Advice(str):
-    """A note that says what to call or set next. An exported document has only its `fact`."""
+class NoteKind(StrEnum):
+    """The kinds of the notes that code looks for. Their values are saved."""
 
-    fact = ""
+    ENDING = "ending"
+    """The run fell short, or ended off its target."""
+    ARTIFACT = "artifact"
+    UNUSED_WORK = "unused work"
+    WRONG_OPTIMUM = "wrong optimum"
+    OTHER_CODE = "other code"
+    UNFIT_SCHEDULE = "unfit schedule"
+    UNSEEN_DELAY = "unseen delay"
+    UNREPEATABLE = "unrepeatable"
+    """A new run with the same settings would not repeat the run."""
+    UNFINISHED = "unfinished"
+    """A comparison lacks runs. Every table, figure and answer repeats this note."""
+    RESUMED = "resumed"
+    ESTIMATED_LOSS = "estimated loss"
+    CHANGED_PROBLEM = "changed problem"
+    PLAIN_CLASS = "plain class"
+    """The name of the class follows, after a space."""
+    FAILED_TRACKER = "failed tracker"
+    """The name of the function follows, after a space."""
 
 
-def with_advice(fact: str, advice: str) -> Advice:
-    note = Advice(f"{fact}; {advice}")
-    note.fact = fact
-    return note
+class Note(str):
+    """A note or an error message, whose `kind` tells code what it means.
+
+    Args:
+        kind: a `NoteKind`, or the `Failure` of an error.
+        fact: the text without its advice, if it has any. An exported document has only this.
+    """
+
+    kind: str | None
+    fact: str | None
+
+    def __new__(cls, text: str, kind: str | None = None, fact: str | None = None) -> Self:
+        note = super().__new__(cls, text)
+        note.kind = kind and str(kind)
+        note.fact = fact
+        return note
+
+
+def kind_of(text: str | None) -> str | None:
+    return text.kind if isinstance(text, Note) else None
+
+
+def of_kind(kind: str, notes: Iterable[str]) -> list[str]:
+    return [note for note in notes if kind_of(note) == kind]
+
+
+def other_than(notes: Iterable[str], known: Collection[str]) -> list[str]:
+    """Return the notes that are not among `known`, even in other words."""
+    kinds = set(map(kind_of, known)) - {None}
+    return [note for note in notes if note not in known and kind_of(note) not in kinds]
+
+
+def note_fields(notes: Collection[str]) -> dict[str, Any]:
+    """Return the entries that save notes. `migrations.kinds.read_notes` reads them."""
+    kinds = [vars(note) if isinstance(note, Note) else None for note in notes]
+    return {"notes": list(map(str, notes)), "note_kinds": kinds}
+
+
+def with_advice(fact: str, advice: str, kind: str | None = None) -> Note:
+    return Note(f"{fact}; {advice}", kind, fact)
 
 
 def without_advice(notes: Iterable[str]) -> list[str]:
     """Return what the notes state, for a reader who cannot act on their advice."""
-    facts = (note.fact if isinstance(note, Advice) else note for note in notes)
+    facts = (n.fact if isinstance(n, Note) and n.fact is not None else n for n in notes)
     return [fact for fact in facts if fact]
 
 

@@ -29,12 +29,11 @@ from ...results.rows.target import Target
 from ...runs.earlier_runs import is_kept, is_same_run, result_files
 from ...runs.files import run_directories
 from ...runs.run import Run
-from ...runs.scripts import ESTIMATED_LOSS_NOTE
 from ...system.shell import quote
 from ...textio.csv_output import write_rows
 from ...util.earlier import keep_earlier
 from ...util.labels import file_name
-from ...util.notices import say
+from ...util.notices import NoteKind, of_kind, say
 from ...util.progress import counting_progress
 from ...util.replacing import draft_in
 from ..directories import lock_directory
@@ -188,7 +187,8 @@ def _rows(results: Sequence[Result], goal: Target, metrics: Sequence[str]) -> li
     def loss_is(runs: Sequence[Run]) -> str:
         if not runs:
             return "missing"
-        return "estimated" if any(ESTIMATED_LOSS_NOTE in r.notes for r in runs) else "measured"
+        is_estimated = any(of_kind(NoteKind.ESTIMATED_LOSS, run.notes) for run in runs)
+        return "estimated" if is_estimated else "measured"
 
     def step_seconds(run: Run) -> float:
         return run.seconds / run.metrics[-1].steps * run.description.workers

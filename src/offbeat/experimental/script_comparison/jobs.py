@@ -25,12 +25,11 @@ import numpy as np
 from ...migrations.grids import SCRIPT_COMPARISON
 from ...planning.results import BALANCED_SUFFIX
 from ...runs.run import Metrics, Run, load_run
-from ...runs.scripts import RESUMED_NOTE
 from ...util.credentials import hide_in_command
 from ...util.earlier import keep_earlier
 from ...util.files import write_text
 from ...util.labels import file_name
-from ...util.notices import WARNINGS_VARIABLE
+from ...util.notices import WARNINGS_VARIABLE, NoteKind, of_kind
 from ...util.user_code import IMPORTS_VARIABLE, source_checksum
 from .workspace import absolute_parent_path, working_copy
 
@@ -188,7 +187,7 @@ class Jobs:
             (folder / "out").mkdir(parents=True)
             self._launch(method, folder, {"{lr}": f"{rate or 0:g}", "{seed}": str(seed)}, seed)
         run = load_run(folder / "run") if (folder / "run" / "run.json").exists() else None
-        if run is None or not run.metrics or RESUMED_NOTE in run.notes:
+        if run is None or not run.metrics or of_kind(NoteKind.RESUMED, run.notes):
             raise ScriptFailed(
                 f"under {method}, the script took no step or continued from a checkpoint; make it "
                 "train from scratch, with checkpoints in {out}, such as --checkpoint {out}/model.pt"

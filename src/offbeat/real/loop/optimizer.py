@@ -509,7 +509,7 @@ class DistributedOptimizer(Optimizer):
         at_exit.unregister(self._end)
         exception = sys.exception()
         # The error for the job's record. It is cleared below if training finishes.
-        error = str(exception) if isinstance(exception, RunError) else "the script failed"
+        error = exception.as_note() if isinstance(exception, RunError) else "the script failed"
         try:
             if self._balancer is not None:
                 self._balancer.leave()

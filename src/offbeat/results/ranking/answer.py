@@ -9,10 +9,10 @@ from functools import cached_property
 
 from ...experiments.description import Description
 from ...methods import DelayCompensatedSGD
-from ...methods.capabilities import DELAY_ADVICE, UNSEEN_DELAY, UNSEEN_DELAY_NOTE
+from ...methods.capabilities import DELAY_ADVICE, UNSEEN_DELAY
 from ...runs.curves import failure_label
 from ...runs.naming import LR_SETTING, setting_label
-from ...util.notices import for_caller, with_advice, without_advice
+from ...util.notices import NoteKind, for_caller, of_kind, with_advice, without_advice
 from ..rows.entries import Entry
 from ..rows.settings import BATCH_SIZE
 from .by_time import ByTime
@@ -68,7 +68,8 @@ class Standings:
             if edges := [entry for entry in ranked if name in entry._record.edges]:
                 what = setting_label(name)
                 sentences.append(f"The tuned {what} is at the edge of the grid for {listed(edges)}")
-        if unfit := [e for e in ranked if any(n.startswith("schedule:") for n in e.runs[0].notes)]:
+        unfit = [e for e in ranked if of_kind(NoteKind.UNFIT_SCHEDULE, e.runs[0].notes)]
+        if unfit:
             sentences.append(f"The learning rate schedule does not fit the runs of {listed(unfit)}")
         sentences += self._staleness_notes()
         by_failure: dict[str, list[Entry]] = {}
@@ -125,7 +126,7 @@ def staleness_notes(
 
     Each run is given with its own notes.
     """
-    unaware = {run.method for run, texts in runs if UNSEEN_DELAY_NOTE in texts}
+    unaware = {run.method for run, texts in runs if of_kind(NoteKind.UNSEEN_DELAY, texts)}
     fact = f"{' and '.join(sorted(unaware))} {UNSEEN_DELAY}"
     notes: list[str] = [with_advice(fact, DELAY_ADVICE)] if unaware else []
     name, default = DelayCompensatedSGD.__name__, DelayCompensatedSGD.strength

@@ -10,7 +10,7 @@ from functools import cached_property
 from ...charts.summary import Summary
 from ...runs.curves import UNMEASURED_MODES, metric_label
 from ...runs.run import Run
-from ...util.notices import Advice
+from ...util.notices import Note
 from ..rows.entries import Entry
 from .effects import Effect
 from .table import ResultsTable, format_duration
@@ -76,7 +76,8 @@ class Contest(ABC):
     def interval_notes(self, intervals: Sequence[tuple[Entry, Effect]]) -> list[str]:
         """Say which rivals' intervals omit the tuning, and whether finer tuning would help."""
         entries = self.table.entries
-        notes: list[str] = [*map(Advice, tuning_advice((each for _, each in intervals), entries))]
+        advice = tuning_advice((each for _, each in intervals), entries)
+        notes: list[str] = [Note(text, fact="") for text in advice]
         limited = [rival for rival, effect in intervals if effect.tuning_error is None]
         if limited and have_own_rates(entries):
             which = f" for {listed(limited)}" if len(limited) < len(intervals) else ""

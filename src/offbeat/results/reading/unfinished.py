@@ -9,6 +9,7 @@ from pathlib import Path
 from ...grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
 from ...grid.manifest import read_flat
 from ...grid.storage import CELLS_FOLDER, REPLACING_FILE
+from ...migrations.kinds import read_error
 from ...textio.csv_output import read_rows
 from ...util.errors import Failure, failure_of
 from ..ranking.results import UNFINISHED, Unfinished
@@ -41,7 +42,7 @@ def _count_cells(folder: Path) -> tuple[int, int]:
     names = set(current_cells(folder.parent))
     with suppress(OSError, ValueError):
         rows = read_rows(folder.parent / "sweep.csv", ["cell", "error"])
-        names -= {row["cell"] for row in rows if failure_of(row["error"]) is Failure.STOPPED}
+        names -= {row["cell"] for row in rows if failure_of(read_error(row)) is Failure.STOPPED}
     return sum((folder / name / "run.json").is_file() for name in names), len(names)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from ...grid.cell_names import current_cells
 from ...grid.search import at_edge
 from ...grid.storage import CELLS_FOLDER
+from ...migrations.kinds import read_error
 from ...runs.naming import LR_SETTING
 from ...runs.origins import Origin, set_origin
 from ...textio.csv_output import read_rows
@@ -76,7 +77,7 @@ def saved_sweep_records(directory: Path) -> list[tuple[Record, list[Path]]]:
     with suppress(OSError, ValueError):  # It is no sweep, or is unfinished and has no table.
         cells = current_cells(directory)
         rows = read_rows(directory / "sweep.csv", ["cell", "error"])
-        errors = {row["cell"]: row["error"] for row in rows}
+        errors = {row["cell"]: read_error(row) or "" for row in rows}
     groups: dict[tuple[tuple[str, str], ...], list[Path]] = {}
     for name, values in cells.items():
         varied = tuple(pair for pair in values.items() if pair[0] != "seed")

@@ -23,6 +23,8 @@ from ...runs.reaching import sustained_scores, time_to_target
 from ...runs.run import Metrics, Run
 from ...system.shell import quote
 from ...util.arguments import quoted
+from ...util.errors import Failure
+from ...util.notices import Note
 
 Mode = Literal["min", "max"]
 
@@ -224,4 +226,5 @@ def budget_thresholds(runs: Sequence[Run]) -> list[Target]:
 
 def incomplete(run: Run) -> str | None:
     """Return the reason why a run did not finish, or None."""
-    return run.error or ("interrupted" if run.stop == "interrupted" else None)
+    interrupted = Note("interrupted", Failure.INTERRUPTED)
+    return run.error or (interrupted if run.stop == "interrupted" else None)

@@ -23,8 +23,10 @@ from ...core.suspensions import GradientRequest
 from ...engine.node_state import checksum
 from ...engine.tasks import Task
 from ...migrations.checkpoints import ROOT, SIMULATOR
+from ...migrations.kinds import read_notes
 from ...training.checkpoint import Checkpoint
 from ...util.files import Content
+from ...util.notices import note_fields
 from ..simulation import Simulation
 from .rounds import Log, Replay, Surroundings
 from .schema import CALLBACKS, declare, declared, fields_of, set_fields
@@ -81,7 +83,7 @@ def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
         ],
         "gradients": simulation.gradients.save(),
         "generator": torch.get_rng_state(),
-        "notes": simulation.setup.notes,
+        **note_fields(simulation.setup.notes),
     }
     logs_without_state = {rank: replace(logs[rank], state=b"") for rank in scheduler.nodes}
     return {ROUNDS_FILE: dumps(logs_without_state), SIMULATOR_FILE: dumps(runtime, reference_to)}
@@ -124,7 +126,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
         if _checksum(simulation, node) != expected:
             differing.append(node.rank)
     simulation.gradients.load(runtime["gradients"])
-    simulation.setup.notes[:] = runtime["notes"]
+    simulation.setup.notes[:] = read_notes(runtime)
     torch.set_rng_state(runtime["generator"])
     return differing
 

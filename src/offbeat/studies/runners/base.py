@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, InstanceOf
 
 from ...experiments.config_diff import is_within
 from ...experiments.experiment import Experiment
@@ -41,7 +41,7 @@ class Record(BaseModel):
 
     history: list[dict[str, float]] = []
     summary: dict[str, float] = {}
-    error: str | None = None
+    error: InstanceOf[str] | None = None  # Pydantic would reduce a `Note` to its text.
     shortfall: str | None = None
     probes: dict[str, Any] = {}
     cpu_seconds: float = 0

@@ -18,6 +18,7 @@ from ...experiments.parsing.assignments import (
     expand_value,
 )
 from ...util.errors import Failure
+from ...util.notices import Note
 from ..schema import Settings, StudyError
 from .base import Record, Runner, Speed
 
@@ -74,7 +75,7 @@ class HogwildRunner(Runner):
         try:
             outcome = hogwild.simulate(problem, dataclasses.replace(training, seed=seed))
         except hogwild.Diverged as error:
-            return Record(error=f"{Failure.DIVERGED}: {error}")
+            return Record(error=Note(f"{Failure.DIVERGED}: {error}", Failure.DIVERGED))
         hogwild.save([outcome], folder)
         history = [
             {"epoch": index, "seconds": epoch.seconds, "loss": epoch.objective}

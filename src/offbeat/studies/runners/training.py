@@ -205,7 +205,7 @@ class SimulationRunner(Runner):
         try:
             run = self.train(dataclasses.replace(config, seed=seed), folder)
         except RunError as error:
-            return Record(error=str(error))
+            return Record(error=error.as_note())
         if run.stop == "interrupted":
             raise KeyboardInterrupt
         return record_of(run)

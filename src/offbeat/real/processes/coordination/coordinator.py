@@ -17,7 +17,6 @@ from ....experiments.model_state import refuse_unsavable
 from ....experiments.stops import Stop
 from ....methods.elastic import min_workers_of
 from ....runs.earlier_runs import companions, run_paths
-from ....runs.notes import Unrepeatable
 from ....runs.progress import logging_progress
 from ....runs.run import Run
 from ....system.interrupts import ignore_interrupts, on_first_interrupt, set_sigterm_callback
@@ -25,7 +24,8 @@ from ....training.checkpoint import Checkpoint
 from ....training.experiment_setup import ExperimentSetup, Progress
 from ....training.shard_settings import require_same_on_shards
 from ....training.worker_check import WorkerCode
-from ....util.errors import NotResumed, RunError
+from ....util.errors import NotResumed, RunError, failure_of
+from ....util.notices import Note, NoteKind
 from ..worker import control
 from . import lifecycle
 from .checkpointing import Checkpointer
@@ -147,7 +147,8 @@ class Coordinator:
                 while not self._collect():  # A process failed at the end, so the run rolls back.
                     self._train()
         except RunError as failure:
-            error, state.stop = str(failure), "error"
+            error = failure.as_note()
+            state.stop = "error"
         except KeyboardInterrupt:
             # An interrupt during startup, or a second one: do not wait for results.
             state.stop = "interrupted"
@@ -324,7 +325,8 @@ class Coordinator:
             time.monotonic() < deadline or members.awaits_exit_status()
         ):
             members.poll(0.05)
-        raise RunError("; ".join([str(failed[0].error), *self._incidents()]))
+        text = "; ".join([str(failed[0].error), *self._incidents()])
+        raise RunError(text, failure=failure_of(failed[0].error))
 
     def _incidents(self) -> list[str]:
         """Return the notes that may explain a failure, which excludes those about the resume."""
@@ -354,8 +356,9 @@ def _schedule_change_notes(setup: ExperimentSetup, resume: Checkpoint) -> list[s
     old, new = (experiment.schedule.in_samples(setup.epoch_size, n) for n in (before, after))
     if old == new:
         return []
-    note = Unrepeatable(
+    note = Note(
         f"the schedule's length followed the budget from {before:,} to {after:,} samples when the "
-        "run was resumed, so a new run with these settings would use other learning rates"
+        "run was resumed, so a new run with these settings would use other learning rates",
+        NoteKind.UNREPEATABLE,
     )
     return [note]

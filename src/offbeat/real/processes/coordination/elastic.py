@@ -22,7 +22,7 @@ from collections.abc import Iterable, Sequence
 
 from ....cluster.faults import membership_faults
 from ....collectives.elastic import COORDINATOR, Quorum, Request, Verdict
-from ....util.errors import RunError
+from ....util.errors import Diverged, RunError
 from ....util.notices import say
 from ..spawning.control_channel import ControlChannel
 from ..worker import control
@@ -207,9 +207,10 @@ class ElasticRecovery(Recovery):
         # Lost: no worker holds the training state. Blocked: an all-reduce needs more workers.
         with self._server.lock:
             is_lost, is_blocked, problem = quorum.lost, quorum.blocked, quorum.shortfall()
+            error = Diverged if quorum.diverged else RunError
         # Fail only once all removed processes have departed, so that the notes say how they ended.
         if is_lost and all(member.host in self._server.active for member in self._members.live()):
-            raise RunError(f"{problem}; {self._checkpointer.resume_hint()}")
+            raise error(f"{problem}; {self._checkpointer.resume_hint()}")
         if not self.is_below_minimum():
             self._blocked_since = None
         elif self._blocked_since is None:

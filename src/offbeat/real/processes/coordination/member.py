@@ -16,6 +16,7 @@ from ....engine.status import Snapshot, Status
 from ....tensors.parameters import Layout
 from ....training.checkpoint import Checkpoint
 from ....training.experiment_setup import ExperimentSetup
+from ....util.notices import Note
 from ..worker import control
 from ..worker.delay_injection import DelayCounts
 
@@ -126,7 +127,8 @@ class Member:
                 # Keep a snapshot's status too, so that totals do not decrease if it now fails.
                 self.status = message.status
             case control.Failed():
-                self.error, self.traceback = message.text, message.traceback
+                self.error = Note(message.text, message.failure)
+                self.traceback = message.traceback
                 self.is_run_error = message.is_run_error
             case control.Done():
                 self.snapshots = [node.snapshot() for node in message.nodes]

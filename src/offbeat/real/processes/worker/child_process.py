@@ -42,7 +42,7 @@ from ....training.divergence import require_finite
 from ....training.experiment_setup import ExperimentSetup
 from ....training.gradient_backends import seed_generators, seed_python_generators
 from ....training.worker_check import has_same_steps
-from ....util.errors import RunError, user_code_location, user_traceback
+from ....util.errors import Failure, RunError, user_code_location, user_traceback
 from ...host.devices import own_device, set_current_device
 from ...host.elastic import ElasticHost, abandon_round
 from ...host.host import Host
@@ -325,7 +325,10 @@ class Child:
             place = user_code_location(error)
             text = f"process {self.host.index}: {type(error).__name__}: {error}{place}"
         frames = user_traceback(error)
-        self.send(control.Failed(text=text, traceback=frames, is_run_error=is_run_error))
+        failure = error.failure if isinstance(error, RunError) else Failure.OTHER
+        self.send(
+            control.Failed(text=text, failure=failure, traceback=frames, is_run_error=is_run_error)
+        )
 
     # Commands from the coordinator, handled in the transport thread
 

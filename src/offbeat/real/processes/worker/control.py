@@ -31,6 +31,7 @@ from ....core.trace import STEP_WORKERS, Trace
 from ....engine.status import Snapshot, Status
 from ....experiments.identity.imported_code import Checksums
 from ....tensors.parameters import Layout
+from ....util.errors import Failure
 from .delay_injection import DelayCounts
 
 FIRST_AGENT = 0x8000_0000
@@ -141,6 +142,7 @@ class Failed:
     """A member's fatal error, in one line, and the frames of the user's code that raised it."""
 
     text: str
+    failure: Failure = Failure.OTHER
     traceback: str = ""
     is_run_error: bool = False
     """Whether it is a `RunError`, as a method's errors are, unlike those of the model or data."""
