@@ -14,6 +14,7 @@ from ...grid.cell_names import MANIFEST, saved_values
 from ...grid.manifest import read_flat
 from ...grid.storage import CELLS_FOLDER, read_result
 from ...migrations.grids import table_encoding
+from ...migrations.kinds import read_error, read_notes
 from ...runs.files import read_cell_run
 from ...runs.naming import value_label, without_replaced
 from ...runs.setting_text import legend_label
@@ -88,7 +89,7 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
                 others={name: float(row.get(name) or "nan") for name in OTHER_METRICS},
                 stop=row.get("stop") or "",
                 shortfall=row.get("shortfall") or "",
-                error=row["error"] or None,
+                error=read_error(row),
                 notes=_notes_of(path.parent / CELLS_FOLDER / row["cell"]),
             )
             for row in read_rows(
@@ -105,7 +106,7 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
 
 def _notes_of(folder: Path) -> tuple[str, ...]:
     stored = read_result(folder)
-    return tuple(stored.get("notes") or ()) if isinstance(stored, dict) else ()
+    return tuple(read_notes(stored)) if isinstance(stored, dict) else ()
 
 
 def _custom_metrics(row: dict[str, str]) -> dict[str, float]:
