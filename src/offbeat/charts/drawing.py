@@ -460,7 +460,7 @@ def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int, symbols: Han
         mean = values[row, column]
         text = f"{mean:,.0f}" if 10**digits - 0.5 <= abs(mean) < 1e6 else f"{mean:#.{digits}g}"
         text = escape_label(mark.note) if math.isnan(mean) else text.rstrip(".")
-        if text.endswith("div."):
+        if math.isnan(mean) and mark.has_diverged:
             symbols["div.: diverged"] = Patch(color=_NO_VALUE_COLOR)
         color = text_color_on(norm(mean)) if math.isfinite(mean) else "black"
         axes.text(column, row, text, ha="center", va="center", color=color, fontsize="small")

@@ -62,6 +62,7 @@ class Mark:
     x: Position
     values: list[float]
     note: str = ""
+    has_diverged: bool = False
 
     @cached_property
     def _finite(self) -> Summary:

@@ -18,6 +18,13 @@ def _add_groups(analysis: dict[str, Any]) -> None:
         member.setdefault("metrics", None)
 
 
+def _mark_divergence(exhibits: dict[str, Any]) -> None:
+    """Up to release 0.19, only a mark's note said that a seed had diverged."""
+    panels = [panel for chart in exhibits["charts"] for panel in chart["panels"]]
+    for mark in (mark for panel in panels for each in panel["series"] for mark in each["marks"]):
+        mark["has_diverged"] = mark.get("note", "").endswith("div.")
+
+
 ANALYSIS = Format(version=2, steps={2: _add_groups})
-EXHIBITS = Format(version=1)
+EXHIBITS = Format(version=2, steps={2: _mark_divergence})
 HOGWILD = Format(version=1)

@@ -23,7 +23,7 @@ from ..experiments.metrics import (
     higher_is_better,
 )
 from ..experiments.work import untimed_differences, work_of
-from ..util.errors import Failure, failure_of
+from ..util.errors import have_diverged
 from ..util.notices import NoteKind, of_kind
 from .outcome import (
     History,
@@ -155,8 +155,7 @@ def budget_miss(run: History) -> Shortfall | None:
 
 def failure_label(runs: Sequence[History]) -> str:
     """Return a phrase such as "diverged" or "1 of 3 never updated", or "" if all ended well."""
-    errors = [run.error for run in runs if run.error]
-    word = "diverged" if set(map(failure_of, errors)) == {Failure.DIVERGED} else "failed"
+    word = "diverged" if have_diverged(run.error for run in runs) else "failed"
     labels: list[str | None] = []
     for run in runs:
         if miss := budget_miss(run):

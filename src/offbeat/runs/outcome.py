@@ -22,6 +22,7 @@ from ..experiments.config_diff import settings
 from ..experiments.description import Description
 from ..experiments.metrics import Metrics
 from ..experiments.stops import Stop
+from ..util.notices import Note, NoteKind, with_advice, without_advice
 
 UNFINISHED = "unfinished"
 """The `stop` of a script's job that is still running, or was killed."""
@@ -85,7 +86,7 @@ def shortfall_of(run: History) -> Shortfall | None:
     if run.error or run.stop == "journal":  # A replay stops where its recording does.
         return None
     if label := EXTERNAL_STOP_LABELS.get(run.stop):
-        return Shortfall(label, f"the run is incomplete: {label}")
+        return Shortfall(label, Note(f"the run is incomplete: {label}", NoteKind.ENDING))
     if not run.metrics or run.description.is_script:
         return None
     last, budget = run.metrics[-1], run.description.config["budget"]
@@ -93,8 +94,12 @@ def shortfall_of(run: History) -> Shortfall | None:
     if last.distance_from_start <= _ROUNDING_TOLERANCE * last.parameter_norm:
         return Shortfall(
             NEVER_UPDATED,
-            f"the model was never updated in {last.samples:,} samples, so the results are those "
-            "of the initial model; raise the budget until a round ends, or check the learning rate",
+            with_advice(
+                f"the model was never updated in {last.samples:,} samples, so the results are those "
+                "of the initial model",
+                "raise the budget until a round ends, or check the learning rate",
+                NoteKind.ENDING,
+            ),
         )
     has_reached_target = run.stop in TARGET_STOPS or any(
         (target_accuracy and row.accuracy >= target_accuracy)
@@ -105,7 +110,7 @@ def shortfall_of(run: History) -> Shortfall | None:
         return None
     if (used := _fraction_if_ended_short(run)) is not None:
         text = f"only {int(100 * used)}% of the budget was used: {_why_ended_short(run)}"
-        return Shortfall(ENDED_SHORT, text)
+        return Shortfall(ENDED_SHORT, Note(text, NoteKind.ENDING))
     missed: list[str] = []
     if target_accuracy:
         missed.append(f"accuracy {target_accuracy:g} (it ended at {last.accuracy:.4g})")
@@ -114,7 +119,7 @@ def shortfall_of(run: History) -> Shortfall | None:
     text = f"the budget ended before the run reached {' or '.join(missed)}"
     if target_accuracy and not target_loss and math.isnan(last.accuracy):
         text = "budget.accuracy has no effect, since the problem has no accuracy"
-    return Shortfall(MISSED_TARGET, text) if missed else None
+    return Shortfall(MISSED_TARGET, Note(text, NoteKind.ENDING)) if missed else None
 
 
 def off_target_note(run: History) -> str | None:
@@ -136,7 +141,7 @@ def off_target_note(run: History) -> str | None:
     why = (
         "a real run trains on while it is evaluated" if is_real else "it passed the target too fast"
     )
-    return f"the run ended at {where}, because {why}"
+    return Note(f"the run ended at {where}, because {why}", NoteKind.ENDING)
 
 
 def unused_work_note(run: History) -> str | None:
@@ -164,9 +169,11 @@ def unused_work_note(run: History) -> str | None:
     share = np.mean(trace.gradients["end_ns"] > updates.max())
     if share <= _MAX_UNUSED_SHARE or run.shortfall:
         return None
-    return (
+    return with_advice(
         f"the last {share:.0%} of the gradients never reached the model, because the budget ended "
-        "before the server's next update; raise the budget or shorten the rounds"
+        "before the server's next update",
+        "raise the budget or shorten the rounds",
+        NoteKind.UNUSED_WORK,
     )
 
 
@@ -179,9 +186,10 @@ def optimum_note(run: History) -> str | None:
     gap, loss = min(gaps)
     if gap >= -(1e-4 * abs(loss) + 1e-6 * abs(run.metrics[0].loss)):
         return None
-    return (
+    return Note(
         f"suboptimality fell to {gap:.3g}, so `optimum` is not the minimizer of the training loss; "
-        "noisy labels and a validation split both move the minimizer"
+        "noisy labels and a validation split both move the minimizer",
+        NoteKind.WRONG_OPTIMUM,
     )
 
 
@@ -240,16 +248,20 @@ def summarize_labels(labels: Sequence[str | None]) -> str:
 
 def shortfall_note(name: str, seeds: Sequence[Shortfall | None]) -> list[str]:
     """Return a list with one caption note about a group's first shortfall, or [] if none."""
-    # Drop the advice, which follows the semicolon.
-    short = [shortfall.text.partition(";")[0] for shortfall in seeds if shortfall]
+    short = without_advice(shortfall.text for shortfall in seeds if shortfall)
     count = f", {len(short)} of {len(seeds)} seeds" if len(seeds) > 1 else ""
     return [f"{name}{count}: {text}" for text in short[:1]]
+
+
+def _artifact(label: str, fact: str, advice: str = "") -> Shortfall:
+    kind = NoteKind.ARTIFACT
+    return Shortfall(label, with_advice(fact, advice, kind) if advice else Note(fact, kind))
 
 
 def _no_communication(run: History) -> Shortfall | None:
     about, last = run.description, run.metrics[-1]
     if "_never_communicates" in about._declarations and about.family == "serial":
-        return Shortfall(
+        return _artifact(
             "never communicated",
             f"the result is the mean of {about.workers} independent models, since SGD's workers "
             "never communicate (for the one-machine baseline, run it with one worker)",
@@ -259,9 +271,9 @@ def _no_communication(run: History) -> Shortfall | None:
     if about.family in remedies and run.mode != "replay" and last.bytes == 0:
         if run.shortfall and run.shortfall.label == NEVER_UPDATED:
             return None
-        return Shortfall(
+        return _artifact(
             "never averaged",
-            "the run ended before its first average, so the workers trained independently; "
+            "the run ended before its first average, so the workers trained independently",
             f"raise the budget or {remedies[about.family]}",
         )
     return None
@@ -278,9 +290,9 @@ def _no_global_average(run: History) -> Shortfall | None:
     steps = np.bincount(trace.steps["node"]).min()
     if steps >= period or flat.get("method.group_size", 0) >= about.workers:
         return None
-    return Shortfall(
+    return _artifact(
         "averaged only in groups",
-        f"the run ended before its first average over all workers, at step {period}; "
+        f"the run ended before its first average over all workers, at step {period}",
         "raise the budget or lower block_steps",
     )
 
@@ -307,10 +319,11 @@ def _split_graph(run: History) -> Shortfall | None:
     graph.remove_nodes_from(departed)
     if (parts := nx.number_strongly_connected_components(graph)) < 2:
         return None
-    return Shortfall(
+    return _artifact(
         "split into parts",
         f"departed workers cut the graph into {parts} parts that no longer averaged with each "
-        "other; use a topology with more edges",
+        "other",
+        "use a topology with more edges",
     )
 
 
@@ -322,9 +335,9 @@ def _extra_averaging(about: Description) -> Shortfall | None:
     period, steps = flat.get("method.period"), flat.get("method.inner.local_steps")
     if not period or not steps or steps % period == 0:
         return None
-    return Shortfall(
+    return _artifact(
         f"also averaged every {steps} steps",
-        f"the period is {period} steps, but the default inner method also averages every {steps}; "
+        f"the period is {period} steps, but the default inner method also averages every {steps}",
         f"to average once per period, set inner=LocalSGD(local_steps={period})",
     )
 

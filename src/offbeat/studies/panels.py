@@ -70,13 +70,19 @@ def _measured_marks(
         scale = _multiplier(study, part, measure)
         for point in select(study, figure.of):
             records = [run.record for run in data.runs(part, point)]
-            note = "div." if any(record.status == "diverged" for record in records) else "n/a"
+            has_diverged = any(record.status == "diverged" for record in records)
+            note = "div." if has_diverged else "n/a"
             if figure.kind == "curve":
                 # Make one mark per evaluation from all seeds. The curve ends with the shortest run.
                 xs = zip(*(column(record, figure.x) for record in records), strict=False)
                 ys = zip(*(column(record, measure) for record in records), strict=False)
                 for x, y in zip(xs, ys, strict=True):
-                    mark = Mark(float(np.mean(x)) * x_scale, (np.array(y) * scale).tolist(), note)
+                    mark = Mark(
+                        float(np.mean(x)) * x_scale,
+                        (np.array(y) * scale).tolist(),
+                        note,
+                        has_diverged,
+                    )
                     marks.append((measure, point, mark))
             else:
                 x = (
@@ -85,7 +91,7 @@ def _measured_marks(
                     else finite_mean(data.values(part, point, figure.x)) * x_scale
                 )
                 values = data.values(part, point, measure) * scale
-                marks.append((measure, point, Mark(x, values.tolist(), note)))
+                marks.append((measure, point, Mark(x, values.tolist(), note, has_diverged)))
     return marks
 
 
@@ -162,7 +168,7 @@ def _split_axes(study: Study, figure: Figure, points: list[Point]) -> tuple[list
 def _failure_note(figure: Figure, marks: list[Mark]) -> str:
     """Return the legend's note on failures that have no position at which to mark them."""
     if figure.kind == "curve":
-        return "a seed diverged" if any(mark.note == "div." for mark in marks) else ""
+        return "a seed diverged" if any(mark.has_diverged for mark in marks) else ""
     count = sum(isinstance(mark.x, float) and math.isnan(mark.x) for mark in marks)
     return f"{count} of {len(marks)} points diverged or missed the target" if count else ""
 

@@ -6,6 +6,7 @@ import os
 import re
 import sysconfig
 import traceback
+from collections.abc import Iterable
 from enum import StrEnum
 from pathlib import Path
 
@@ -103,6 +104,11 @@ def failure_of(error: str | None) -> Failure:
             return kind
     is_exception = re.search(r"^\w+(:| \(|$)| raised \w+:|ran out of memory", error)
     return Failure.EXCEPTION if is_exception else Failure.OTHER
+
+
+def have_diverged(errors: Iterable[str | None]) -> bool:
+    """Return whether some runs failed, and all of those diverged."""
+    return {failure_of(error) for error in errors if error} == {Failure.DIVERGED}
 
 
 def error_fields(error: str | None) -> dict[str, str | None]:

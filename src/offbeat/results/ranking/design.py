@@ -14,7 +14,7 @@ from ...experiments.work import Work, work_of
 from ...runs.curves import PERCENT_METRICS, caveats, is_percent, metric_label
 from ...runs.naming import setting_label
 from ...runs.outcome import MISSED_TARGET, barely_trained, summarize_labels
-from ...util.errors import failure_of
+from ...util.errors import Failure, failure_of
 from ..rows.entries import Entry, final_metrics, in_listed_order
 from ..rows.inference import baseline_method, complete_records
 from ..rows.provenance import Record
@@ -51,7 +51,7 @@ class Outcome:
         """Return why the run cannot be part of an estimate, or ""."""
         if self.error:
             kind = failure_of(self.error)
-            return kind.value if self.error.startswith(kind) else "failed"
+            return "failed" if kind in (Failure.EXCEPTION, Failure.OTHER) else kind.value
         has_value = math.isfinite(self.metrics.get(metric, math.nan))
         if MISSED_TARGET in self.labels or (metric in _TO_TARGET.values() and not has_value):
             return MISSED_TARGET

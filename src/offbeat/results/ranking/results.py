@@ -21,6 +21,7 @@ from ...runs.naming import settings_of
 from ...runs.notes import merged_notes, notes_beyond_caveats
 from ...runs.run import Run
 from ...util.arguments import quoted
+from ...util.errors import error_fields
 from ...util.frames import with_numbers
 from ...util.notices import join_names, say
 from ..rows.entries import Entry as Entry
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 _IDENTITY = ("method", "family", "seed", "rate", "entry", "varied")
-_RESERVED = (*_IDENTITY, "error", "target", "target_given", "shortfall")
+_RESERVED = (*_IDENTITY, "error", "error_kind", "target", "target_given", "shortfall")
 """Columns of comparison.csv. A custom metric with such a name is written as `final_NAME`."""
 
 UNFINISHED = "The comparison is unfinished"
@@ -147,7 +148,7 @@ class Comparison:
                 **entry.identity,
                 **{f"final_{k}" if k in _RESERVED else k: v for k, v in entry.row(run).items()},
                 **self._at_common_time(run),
-                "error": incomplete(run) or "",
+                **error_fields(incomplete(run) or ""),
                 "target": str(self.goal),
                 "shortfall": run.shortfall.label if run.shortfall else "",
                 "target_given": not self.goal.is_default,
@@ -157,7 +158,7 @@ class Comparison:
         ]
         for entry in self.entries:
             if entry.error and not any(map(incomplete, entry.runs)):  # No row above reports it.
-                row = {"method": entry.label, "family": entry.family, "error": entry.error}
+                row = {"method": entry.label, "family": entry.family, **error_fields(entry.error)}
                 rows.append({**row, **(entry.identity if entry.key else {})})
         return rows
 

@@ -13,6 +13,7 @@ from ...experiments.metrics import ceiling_of
 from ...runs.curves import LOG_METRICS, PERCENT_METRICS
 from ...runs.naming import value_words
 from ...runs.setting_text import legend_label
+from ...util.errors import have_diverged
 from .pivot import Pivot, failure_text
 from .row import Group, Row, parse_numbers
 
@@ -55,7 +56,8 @@ def mark_of(x: Position, group: Group) -> Mark:
     """Return a group's point in a chart, with a note on its failures."""
     note = failure_text(group).replace("diverged", "div.") or "n/a"
     note = re.sub(r" (?=\S+$)", "\n", note)  # A heat map shows it in a narrow cell.
-    return Mark(x, [_scale_of(group.metric) * group._value_of(row) for row in group.rows], note)
+    values = [_scale_of(group.metric) * group._value_of(row) for row in group.rows]
+    return Mark(x, values, note, have_diverged(row.error for row in group.rows))
 
 
 def _scale_of(metric: str | None) -> int:

@@ -18,6 +18,7 @@ from ...runs.notes import other_notes
 from ...runs.outcome import stop_text, summarize_labels
 from ...runs.run import Run, load_run
 from ...textio.csv_output import write_rows
+from ...util.errors import error_fields
 
 SEED = "seed"
 ROW_METRICS = ("accuracy", "loss", "seconds", "samples", "staleness_mean", "staleness_max", "bytes")
@@ -226,7 +227,7 @@ def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
     fields = [*ROW_METRICS, "error"]
     extra = list(dict.fromkeys(name for row in rows for name in row.extra))
     leading = ["cell", *rows[0].values, *fields]
-    trailing = [*OTHER_METRICS, "stop", "shortfall"]
+    trailing = [*OTHER_METRICS, "stop", "shortfall", "error_kind"]
     # Prefix a problem's own metric if another column already has its name.
     extra_names = [f"metric.{name}" if name in (*leading, *trailing) else name for name in extra]
     return [*leading, *extra_names, *trailing], [
@@ -238,6 +239,7 @@ def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
             *map(row.get, OTHER_METRICS),
             row.stop,
             row.shortfall,
+            error_fields(row.error)["error_kind"],
         ]
         for row in rows
     ]
