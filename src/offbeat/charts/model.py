@@ -335,6 +335,6 @@ class Exhibits:
             return TypeAdapter(Exhibits).validate_python(saved)
         except FormatError:
             raise
-        except (ValueError, RecursionError) as error:
+        except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
             advice = "repeat the study's command to write it again"
             raise ValueError(f"{directory / EXHIBITS_FILE} is corrupt; {advice}") from error

@@ -95,8 +95,8 @@ def shortfall_of(run: History) -> Shortfall | None:
         return Shortfall(
             NEVER_UPDATED,
             with_advice(
-                f"the model was never updated in {last.samples:,} samples, so the results are those "
-                "of the initial model",
+                f"the model was never updated in {last.samples:,} samples, so the results are "
+                "those of the initial model",
                 "raise the budget until a round ends, or check the learning rate",
                 NoteKind.ENDING,
             ),
