@@ -131,3 +131,16 @@ def test_a_rival_whose_budget_ended_first_has_not_lost(compared):
     for runs in (diverged, collapsed):
         lost = compare_runs([*runs, *result.entries[1].runs], target="loss=1")
         assert "AllReduceSGD does not reach it" in lost.answer
+
+
+def test_a_diverged_seed_is_in_no_mean_and_its_row_does_not_win(compared):
+    first, second = compared([10] * 3, [10] * 3).entries
+    runs = [with_losses(run, [9, k], seed=k) for k, run in enumerate(first.runs, 1)]
+    runs[2] = replace(runs[2], error="diverged: loss inf", stop="error")
+    rivals = [with_losses(run, [9, 5], seed=k) for k, run in enumerate(second.runs, 1)]
+    result = compare_runs([*runs, *rivals], target="loss")
+    table = result.table(["loss", "f1"])
+    assert table.rows[0][1:] == ["1.500, 1 of 3 diverged", "0.7500"]
+    assert "Means include only finished runs: 2 of 3 for AllReduceSGD." in table.note
+    assert result.entries[0].mean()["loss"] == 1.5
+    assert compare_runs([*runs, *rivals]).answer.startswith("AsyncSGD ends")

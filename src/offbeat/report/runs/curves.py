@@ -29,7 +29,7 @@ from ...runs.curves import (
 from ...runs.edits import edit_notes
 from ...runs.setting_text import legend_label, setup_text, with_units
 from ...util.notices import join_names
-from .setting_axis import against_setting
+from .setting_axis import against_setting, varied_settings
 
 FINAL_PREFIX = "final-"
 """Precedes the metric in the name of a figure or table of final values."""
@@ -102,7 +102,7 @@ def _final_chart(
     rows = _final_rows(ranking, titles)
     grid = _as_grid(ranking, rows)
     default_axis = grid.axis if grid else None
-    choices = sorted({*ranking.varied, default_axis or "method"})
+    choices = sorted({*varied_settings(ranking), default_axis or "method"})
     if x and x not in choices:
         raise ValueError(
             f"x is {x!r:.200}, but this figure shows final values; choose from "
@@ -116,7 +116,7 @@ def _to_draw(
     ranking: Ranking, rows: Sequence[Row], grid: Display | None, x: str | None
 ) -> Display | None:
     """Return all rows that have the varied setting `x`, or else the axis of their `grid`."""
-    if x and x in ranking.varied:
+    if x and x in varied_settings(ranking):
         return _display_of(ranking, against_setting(ranking, rows, x))
     if grid and grid.axis:
         more = against_setting(ranking, rows, grid.axis)
@@ -252,14 +252,14 @@ def chart_of(
     does an `x` that is a varied setting. An error about `x` lists the `swept` settings too.
     """
     are_final = all(is_final(ranking, name) for name in metrics) and not as_curves
-    if are_final or x in ranking.varied or (metrics == ["seconds"] and not x):
+    if are_final or x in varied_settings(ranking) or (metrics == ["seconds"] and not x):
         return _final_chart(
             ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x, swept
         )
     table = ranking.table
     target = ranking.target
     groups = ranking.groups
-    settings = swept or sorted(ranking.varied)
+    settings = swept or sorted(varied_settings(ranking))
     if x and settings and x not in recorded_metrics(ranking):
         raise not_recorded(x, [*recorded_metrics(ranking), *settings])
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]

@@ -10,9 +10,9 @@ from dataclasses import replace
 from ...experiments.config_diff import is_within
 from ...results.reading.rankings import Ranking
 from ...results.rows.provenance import Values
+from ...results.sweeps.row import Row
 from ...runs.naming import LR_SETTING, without_replaced
 from ...runs.setting_text import legend_label
-from ...sweep import Row, Rows
 
 _BETWEEN_PARTS = re.compile(r", (?![^()]*\))")
 """A comma outside parentheses."""
@@ -42,8 +42,8 @@ def _row_settings(ranking: Ranking) -> dict[str, Values]:
     return settings
 
 
-def against_setting(ranking: Ranking, rows: Sequence[Row], setting: str) -> Rows:
-    """Return the runs that have a setting, as a sweep over it and the name of their line.
+def against_setting(ranking: Ranking, rows: Sequence[Row], setting: str) -> list[Row]:
+    """Return the runs that have a setting, each with its value and the name of their line.
 
     A line joins the rows of one method that agree on all other varied settings. The learning rate
     may change along a line, unless it is all that tells two rows apart.
@@ -73,7 +73,7 @@ def against_setting(ranking: Ranking, rows: Sequence[Row], setting: str) -> Rows
         for cell in cells:  # Never average rows of two comparisons that share a position.
             line = name if counts[positions[cell]] == 1 else cell
             values[cell] = {setting: positions[cell], "method": line}
-    return Rows(replace(row, values=values[row.cell]) for row in rows if row.cell in values)
+    return [replace(row, values=values[row.cell]) for row in rows if row.cell in values]
 
 
 def _common_parts(names: Sequence[str]) -> str:

@@ -272,8 +272,14 @@ class ResultsTable:
 
     @property
     def seeds_note(self) -> str:
-        """The note that explains ±, or "" for a single seed."""
-        return self.seeds and f"Mean ± standard deviation over {self.seeds}."
+        """The note that explains ± and counts the finished seeds, or "" for a single seed."""
+        note = self.seeds and f"Mean ± standard deviation over {self.seeds}."
+        counts = join_names(
+            f"{len(entry._averaged_runs)} of {len(entry.runs)} for {name}"
+            for name, entry in zip(self._names, self.entries, strict=True)
+            if 0 < len(entry._averaged_runs) < len(entry.runs)
+        )
+        return f"{note} Means include only finished runs: {counts}." if counts else note
 
     @property
     def few_seeds_note(self) -> str:
@@ -375,7 +381,7 @@ class ResultsTable:
     def summary(self, entry: Entry, key: str) -> Summary:
         """Return an entry's statistics over seeds for a column of `Entry.row` or a metric."""
         by_key = next(s for e, s in zip(self.entries, self._summaries, strict=True) if e is entry)
-        last_values = (row.get(key) for run in entry.runs for row in run.metrics[-1:])
+        last_values = (row.get(key) for run in entry._averaged_runs for row in run.metrics[-1:])
         return by_key[key] if key in by_key else Summary(last_values)
 
     def number(self, name: str, entry: Entry, run: Run) -> float:
@@ -397,15 +403,16 @@ class ResultsTable:
 
     def _metric_column(self, name: str) -> Column:
         """Return a metric's column. The main metric and the loss also show how runs failed."""
-        cells = _metric_cells(
-            name, [self.summary(entry, name) for entry in self.entries], self.runs
-        )
+        summaries = [self.summary(entry, name).out_of(len(entry.runs)) for entry in self.entries]
+        cells = _metric_cells(name, summaries, self.runs)
         for k, entry in enumerate(self.entries):
             is_interrupted = failure_of(entry.error) is Failure.INTERRUPTED
             problem = "interrupted" if is_interrupted else failure_label(entry.runs)
-            if problem.endswith("diverged") and name in (self.measure, "loss"):
+            has_diverged = any(failure_of(run.error) is Failure.DIVERGED for run in entry.runs)
+            is_marked = name == self.measure or (name == "loss" and has_diverged)
+            if is_marked and has_diverged and all(run.error for run in entry.runs):
                 cells[k] = (problem, math.nan)
-            elif (entry.error or problem) and entry.runs and name == self.measure:
+            elif (entry.error or problem) and entry.runs and is_marked:
                 # Append the problem to the value, as in "91.0%, interrupted", or replace a blank.
                 text, value = cells[k]
                 cells[k] = (f"{text}, {problem or 'failed'}".removeprefix(f"{EMPTY_CELL}, "), value)
@@ -424,7 +431,8 @@ class ResultsTable:
 
             def cell(entry: Entry) -> Cell:
                 summary = self.summary(entry, key)
-                value = max(summary.values) if key == "staleness_max" else summary.mean
+                largest = max(summary.values, default=math.nan)
+                value = largest if key == "staleness_max" else summary.mean
                 is_shown = math.isfinite(value) and any(map(applies, entry.runs))
                 return (format_value(value), value) if is_shown else _BLANK
 
@@ -506,12 +514,14 @@ class ResultsTable:
         if (seconds := self.seconds) is None:
             return {}
         summaries = [
-            Summary(evaluation_at(run, seconds).get(self.measure) for run in entry.runs)
+            Summary(
+                evaluation_at(run, seconds).get(self.measure) for run in entry._averaged_runs
+            ).out_of(len(entry.runs))
             for entry in self.entries
         ]
         cells = _metric_cells(self.measure, summaries, self.runs)
         for k, entry in enumerate(self.entries):
-            if any(run.metrics[-1].seconds < seconds for run in entry.runs):
+            if any(run.metrics[-1].seconds < seconds for run in entry._averaged_runs):
                 text, value = cells[k]
                 cells[k] = (text + "†", value)
         title = f"{metric_label(self.measure)} at {_format_seconds(seconds)} s"

@@ -157,21 +157,35 @@ class Entry:
             self.metric: last.get(self.metric),
         }
 
+    @property
+    def _averaged_runs(self) -> list[Run]:
+        """The runs that finished. If none did, a single run or those that did not diverge."""
+        finished = [run for run in self.runs if not run.error]
+        if finished or len(self.runs) == 1:
+            return finished or self.runs
+        return [run for run in self.runs if failure_of(run.error) is not Failure.DIVERGED]
+
     def summaries(self) -> dict[str, Summary]:
-        """Return the statistics over seeds of each column of `row`."""
-        rows = [self.row(run) for run in self.runs]
-        keys = dict.fromkeys(key for row in rows for key in row)
-        return {key: Summary(row.get(key, math.nan) for row in rows) for key in keys}
+        """Return the statistics of each column of `row`, over the seeds that finished.
+
+        The columns on reaching the target have all seeds, with NaN for those that missed it.
+        """
+        rows = {run: self.row(run) for run in self.runs}
+        summaries: dict[str, Summary] = {}
+        for key in dict.fromkeys(key for row in rows.values() for key in row):
+            runs = self.runs if key.endswith("_to_target") else self._averaged_runs
+            summaries[key] = Summary(rows[run].get(key, math.nan) for run in runs)
+        return summaries
 
     def mean(self) -> dict[str, float]:
-        """Return the mean of `row` over seeds; time to target is NaN if any seed missed it."""
+        """Return the means of `summaries`; time to target is NaN if any seed missed it."""
         if not (summaries := self.summaries()):
             return {}
         means = {key: summary.mean for key, summary in summaries.items()}
-        return means | {"staleness_max": max(summaries["staleness_max"].values)}
+        return means | {"staleness_max": max(summaries["staleness_max"].values, default=math.nan)}
 
     def spread(self) -> dict[str, float]:
-        """Return the sample standard deviation of `row` over seeds; NaN with one seed."""
+        """Return the sample standard deviations of `summaries`; NaN with one seed."""
         return {key: summary.deviation for key, summary in self.summaries().items()}
 
     def is_timed_like(self, other: Entry) -> bool:
