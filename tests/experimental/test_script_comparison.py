@@ -20,7 +20,7 @@ from offbeat.cli.spec import build_from_spec
 from offbeat.experimental.launch import failures
 from offbeat.experimental.script_comparison.jobs import Jobs, ScriptFailed
 from offbeat.report.html import write_report
-from offbeat.results.reading.comparison_files import target_from_tables
+from offbeat.results.reading.comparison_files import read_target
 from offbeat.runs.files import run_directories
 from offbeat.runs.scripts import script_run
 from offbeat.util.notices import WARNINGS_VARIABLE, Routine, say
@@ -164,7 +164,7 @@ def test_the_table_the_target_and_the_report_agree_on_the_loss(launches, monkeyp
     table = pd.read_csv("out/summary.csv")
     assert table["training_loss"].tolist() == pytest.approx([1, 1.25])
     assert table["loss_gap"].tolist() == pytest.approx([0, 0.25])
-    kept = target_from_tables(run_directories(Path("out")))
+    kept = read_target(Path("out"))
     assert (kept.metric, kept.value) == ("loss", pytest.approx(1.25))
     assert "The target is loss 1.25." in capsys.readouterr().out
     page = Path("out/report.html").read_text()

@@ -31,6 +31,7 @@ from offbeat.report.html.timeline import timeline_data
 from offbeat.report.publication import export_results
 from offbeat.results.reading.named_runs import named_runs
 from offbeat.results.reading.rankings import rankings
+from offbeat.results.reading.sources import Reading
 from tests.support.curves import with_losses
 
 pytestmark = pytest.mark.slow
@@ -528,15 +529,18 @@ def test_run_names_include_the_settings_that_differ():
     )
     real = dataclasses.replace(slow, mode="processes")
     other = run_of(ADPSGD(), budget=Budget(samples=320))
-    assert [entry.name for entry in named_runs([plain, slow, real, other])] == [
+    assert [entry.name for entry in named_runs(Reading([plain, slow, real, other]).found)] == [
         "AsyncSGD, lr 0.1",
         "AsyncSGD, worker 2 is 4\u00d7 slower, lr 0.03",
         "AsyncSGD, lr 0.03 (real)",  # Without `inject`, no worker is slowed.
         "ADPSGD",
     ]
-    assert [entry.name for entry in named_runs({"mine": real})] == ["mine (real)"]
-    assert named_runs({"mine (balanced)": real})[0].name == "mine (balanced, real)"
-    assert [entry.name for entry in named_runs([slow, slow])] == ["AsyncSGD (1)", "AsyncSGD (2)"]
+    assert [entry.name for entry in named_runs(Reading({"mine": real}).found)] == ["mine (real)"]
+    assert named_runs(Reading({"mine (balanced)": real}).found)[0].name == "mine (balanced, real)"
+    assert [entry.name for entry in named_runs(Reading([slow, slow]).found)] == [
+        "AsyncSGD (1)",
+        "AsyncSGD (2)",
+    ]
 
 
 def test_a_note_appears_once_with_the_runs_that_it_concerns(runs, tmp_path):

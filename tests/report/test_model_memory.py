@@ -4,7 +4,7 @@ import weakref
 
 import offbeat
 from offbeat.methods import AsyncSGD
-from offbeat.results.reading.named_runs import named_runs
+from offbeat.results.reading.sources import Reading
 from offbeat.runs import files as run_files
 from offbeat.testing import small_experiment
 
@@ -27,7 +27,7 @@ def test_saved_models_are_read_when_needed(tmp_path, monkeypatch):
     monkeypatch.setattr(run_files, "_load_model", counting)
     for source in (rows, tmp_path):
         counts.clear()
-        named_runs(source)
+        Reading(source)
         assert counts == [1] * 4
         found = offbeat.analyze(source, **options)
         assert max(counts) == 2

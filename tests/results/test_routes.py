@@ -1,11 +1,14 @@
 """The same runs give the same answer in memory, from a directory and through `compare_runs`."""
 
 import random
+import re
 from dataclasses import dataclass, replace
 from functools import partial
 
 import pytest
 import torch
+from matplotlib import pyplot
+from matplotlib.text import Text
 from pandas.testing import assert_frame_equal
 
 import offbeat
@@ -20,6 +23,7 @@ from offbeat.methods import (
 )
 from offbeat.methods.capabilities import UNSEEN_DELAY
 from offbeat.problems import Digits, LeastSquares
+from offbeat.report.html import write_report
 from offbeat.schedule import Cosine, TorchSchedule
 from tests.support.sweeps import made_up_sweep
 
@@ -234,10 +238,91 @@ def test_an_answer_takes_its_difference_and_its_interval_from_the_shared_seeds()
         assert expected in replace(comparison, entries=entries).answer
 
 
-def test_keys_are_folders_only_if_they_cannot_name_the_rows(tmp_path):
-    runs = sweep(AsyncSGD(), {"seed": [0, 1]}, directory=tmp_path).runs
-    by_folder = dict(zip(runs.folders, runs, strict=True))
-    assert [len(entry.runs) for entry in compare_runs(by_folder).entries] == [2]
-    assert list(compare_runs({runs.folders[0]: runs[0]}).runs) == [str(runs.folders[0])]
-    with pytest.raises(ValueError, match="not comparable"):
-        compare_runs({runs.folders[0]: runs[0], "other": runs[1]})
+def test_the_keys_of_a_dict_name_runs_and_their_directories_alike(tmp_path):
+    runs = sweep(AsyncSGD(), {"delay": [0, 1]}, directory=tmp_path).runs
+    for sources in (runs, runs.folders):
+        assert list(compare_runs(dict(zip("ab", sources, strict=True))).runs) == ["a", "b"]
+
+
+@pytest.fixture(scope="module")
+def two_comparisons(tmp_path_factory):
+    """Two comparisons and their directories. The first has a failed row."""
+    folders = [tmp_path_factory.mktemp(name) for name in "ab"]
+    methods = [
+        {"DDP": AllReduceSGD(), "faulty": Broken(), "mine": AsyncSGD()},
+        {"yours": LocalSGD(local_steps=2)},
+    ]
+    options = {"rates": [0.001, 0.01], "extend": 0}
+    results = [compare(m, directory=f, **options) for m, f in zip(methods, folders, strict=True)]
+    assert [entry.at_edge for entry in results[0].entries if entry.runs] == [True, True]
+    return results, folders
+
+
+def read_comparison(source, folder):
+    return text(compare_runs(source))
+
+
+def read_figure(source, folder):
+    figures = [offbeat.plot(source), offbeat.plot(source, kind="tuning")]
+    found = " ".join(each.get_text() for figure in figures for each in figure.findobj(Text))
+    for figure in figures:
+        pyplot.close(figure)
+    return found
+
+
+def read_effect(source, folder):
+    return text(effect(source, "method"))
+
+
+def read_export(source, folder):
+    return offbeat.export_results(source, "latex", folder / "out")[0].read_text("utf-8")
+
+
+def read_report(source, folder):
+    page = write_report(source, folder / "report.html").read_text("utf-8")
+    return re.findall(r'<table class="ranking.*?</table>', page, re.DOTALL)[0]
+
+
+def read_analysis(source, folder):
+    analysis = offbeat.analyze(source, measures=["eigenvalues"], problem=PROBLEM, samples=8)
+    return text(effect(analysis, "method", "top_eigenvalue"))
+
+
+@pytest.mark.parametrize(
+    ("read", "facts"),
+    [
+        (read_comparison, ["faulty", "0.01*"]),
+        (read_figure, []),
+        (read_effect, ["faulty", "edge of the grid"]),
+        (read_export, ["faulty", "0.01*"]),
+        (read_report, ["faulty", "0.01*"]),
+        (read_analysis, ["edge of the grid"]),
+    ],
+)
+def test_every_reader_keeps_names_marks_and_failures(read, facts, two_comparisons, tmp_path):
+    (a, b), (folder_a, folder_b) = two_comparisons
+    (alone,) = {read(source, tmp_path) for source in (a, folder_a, [a], [folder_a])}
+    lists = ([a, b], [folder_a, folder_b], [a, folder_b])
+    (joined,) = {read(source, tmp_path) for source in lists}
+    for fact in ("DDP", "mine", *facts):
+        assert fact in alone
+        assert fact in joined
+    assert "yours" in joined
+
+
+def test_a_list_keeps_the_failures_of_a_sweep(tmp_path):
+    def broken(parameters):
+        raise RuntimeError("a bug")
+
+    over = {"optimizer": [partial(broken), torch.optim.Adam, torch.optim.SGD]}
+    rows = sweep(AsyncSGD(), over, directory=tmp_path / "sweep")
+    (table,) = {read_export([source], tmp_path) for source in (rows, tmp_path / "sweep")}
+    assert "a bug" in table
+
+
+def test_effect_joins_a_list_that_differs_in_its_setting():
+    runs = list(sweep(AsyncSGD(), {"delay": [0, 2], "seed": [0, 1]}).runs)
+    expected = effect(compare_runs(runs, varying=["delay"]), "delay")
+    assert text(effect(runs, "delay")) == text(expected)
+    with pytest.raises(ValueError, match="not comparable: delay is 0"):
+        effect(runs, "method")

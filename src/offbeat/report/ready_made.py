@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
-from ..charts.model import EXHIBITS_FILE, Exhibits
-from ..grid.cell_names import MANIFEST as SWEEP
+from ..charts.model import Exhibits
+from ..results.reading.directories import DirectoryKind, directory_kind
 from ..results.reading.sweep_files import is_sweep, load_sweep, swept_settings
 from .runs.curves import FINAL_PREFIX
 
@@ -28,9 +28,6 @@ if TYPE_CHECKING:
 
     Measured = Results | Analysis | Mapping[str, Analysis] | ModelCollisions | Exhibitor
 
-_MARKERS = (EXHIBITS_FILE, ".study", SWEEP, "analysis.json", "hogwild.json")
-"""The file that identifies each kind of directory. A finished study has the first two."""
-
 
 def exhibits_of(
     results: Any,
@@ -48,7 +45,6 @@ def exhibits_of(
             runs, and other results raise ValueError. An `x` that is a swept setting does not count.
         y: the swept setting on the vertical axis of a heat map.
     """
-    marker = _marker_of(Path(results)) if isinstance(results, Path | str) else None
     if is_sweep(results):
         x = run_options.get("x")
         shows_finals = kind or y or (x and x in swept_settings(results))
@@ -65,35 +61,31 @@ def exhibits_of(
     if isinstance(results, Exhibitor):
         reject_run_options(run_options)
         return results._exhibits(metrics)
-    exhibits = None if marker else _measured_exhibits(results)
-    if not (marker or exhibits):
+    saved = directory_kind(results)
+    exhibits = _saved_exhibits(Path(results), saved) if saved else _measured_exhibits(results)
+    if exhibits is None:
         return None
     reject_run_options(run_options)
-    return select_figures(exhibits or _saved_exhibits(Path(results), marker), metrics)
+    return select_figures(exhibits, metrics)
 
 
-def _marker_of(directory: Path) -> str | None:
-    """Return the file that shows a directory to hold more than runs, if it has one."""
-    return next((name for name in _MARKERS if (directory / name).is_file()), None)
-
-
-def _saved_exhibits(directory: Path, marker: str | None) -> Exhibits:
-    if marker == ".study":
+def _saved_exhibits(directory: Path, kind: DirectoryKind) -> Exhibits | None:
+    if kind == "study":
         raise ValueError(
             f"the study in {directory} has no figures; repeat its command to finish it"
         )
     # Imported here: they are slow to import, and most exports need neither.
-    if marker == "analysis.json":
+    if kind == "analysis":
         from .analysis.figures import analysis_exhibits
         from .analysis.results import Results
 
         return analysis_exhibits(Results.load(directory))
-    if marker == "hogwild.json":
+    if kind == "hogwild":
         from ..hogwild import load
         from .hogwild.figures import hogwild_exhibits
 
         return hogwild_exhibits(load(directory))
-    return Exhibits.load(directory)
+    return Exhibits.load(directory) if kind == "figures" else None
 
 
 def _measured_exhibits(results: Any) -> Exhibits | None:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from ...report.export import write_csv_tables, write_perfetto
 from ...report.kinds import KINDS, Kind
+from ...results.reading.directories import directory_kind
 from ...runs.run import load_run
 from ...system.shell import in_folder
 from ..errors import UsageError, one_line, writing
@@ -90,8 +91,7 @@ def export(options: Sequence[str]) -> int:
     try:
         run = load_run(directory)
     except ValueError as error:
-        multi_run_files = (".study", "comparison.csv", "sweep.yaml", "analysis.json")
-        if any((directory / name).is_file() for name in multi_run_files):
+        if directory_kind(directory):
             raise UsageError(f"{directory} is not a single run; choose {_OTHER_FORMATS}") from error
         raise UsageError(one_line(error)) from error
     with writing(out):

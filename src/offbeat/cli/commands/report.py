@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from ...results.reading.directories import directory_kind
 from ...system.shell import quote
 from ..errors import UsageError, writing
 from ..output import console
@@ -48,7 +49,7 @@ def _write(
     directories: Sequence[Path], out: Path, target: float | str | None, baseline: str | None
 ) -> None:
     """Write the report. Results of `offbeat hogwild` have a page of their own."""
-    hogwild = [directory for directory in directories if (directory / "hogwild.json").is_file()]
+    hogwild = [directory for directory in directories if directory_kind(directory) == "hogwild"]
     if not hogwild:
         # Imported here: other commands need neither Plotly nor Jinja.
         from ...report.html import find_runs, write_report

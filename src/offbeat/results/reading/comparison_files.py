@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +37,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     rows = _read_rows(folder / "comparison.csv")
     if not rows:
         return {}
-    goal = _read_target(folder) or Target.parse("accuracy")
+    goal = read_target(folder) or Target.parse("accuracy")
     trials = _read_trials(folder, goal)
     errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
     manifest = _valid_manifest(folder)
@@ -89,38 +88,12 @@ def listed_runs(folder: Path) -> list[Path]:
     return sorted(current_runs(folder), key=lambda path: order.get(path.name, len(order)))
 
 
-def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
-    """Return the saved comparison entry of each run directory, and the entries that have no runs.
-
-    An entry without runs is included only if `runs` contains every run of its comparison.
-    """
-    by_resolved_path = {run.resolve(): run for run in runs}
-    by_run: dict[Path, Entry] = {}
-    without_runs: list[Entry] = []
-    for folder in dict.fromkeys(resolved.parent for resolved in by_resolved_path):
-        entries = entries_from_tables(folder)
-        by_run |= {
-            run: entries[resolved.name]
-            for resolved, run in by_resolved_path.items()
-            if resolved.parent == folder and resolved.name in entries
-        }
-        if entries and by_resolved_path.keys() >= set(current_runs(folder)):
-            without_runs += [e for e in entries.values() if e.rate is None and e.error]
-    return by_run, without_runs
-
-
 def has_result(folder: Path) -> bool:
     """Return whether a comparison's table has a final run that did not raise."""
     with suppress(ValueError):  # The table is damaged.
         runs = (row for row in _read_rows(folder / "comparison.csv") if row.get("seed"))
         return not all(failure_of(row.get("error")).is_exception for row in runs)
     return False
-
-
-def target_from_tables(runs: Iterable[Path]) -> Target | None:
-    """Return the target of the comparisons that saved these runs, if they agree on one."""
-    targets = list(filter(None, map(_read_target, {run.resolve().parent for run in runs})))
-    return min(targets, key=lambda target: target.is_default) if len({*targets}) == 1 else None
 
 
 def _read_trials(folder: Path, goal: Target) -> list[Trial]:
@@ -142,7 +115,8 @@ def _read_trials(folder: Path, goal: Target) -> list[Trial]:
     ]
 
 
-def _read_target(folder: Path) -> Target | None:
+def read_target(folder: Path) -> Target | None:
+    """Return the target of the comparison in `folder`, if there is one."""
     # A comparison of a user's script has only summary.csv.
     table = folder / ("comparison.csv" if (folder / "comparison.csv").exists() else "summary.csv")
     if (row := next((row for row in _read_rows(table) if row.get("target")), None)) is None:

@@ -12,7 +12,6 @@ from typing import Any
 from ...charts.look import Labels
 from ...experiments.config_diff import is_within
 from ...experiments.saved import held_experiment
-from ...grid.cell_names import COMPARISON_MANIFEST, MANIFEST
 from ...grid.value_names import possible_names
 from ...runs.naming import problem_key, without_replaced
 from ...runs.origins import origin_of
@@ -27,14 +26,13 @@ from ..sweeps.row import SEED, swept_values
 from ..sweeps.rows import Rows
 from .compare_runs import compare_runs
 from .comparison_files import listed_runs
+from .directories import directory_kind
 from .rankings import Ranking, rankings
 from .sweep_files import load_sweep
 from .unfinished import unfinished_notes
 
 Where = Mapping[str, object]
 """One value, or a list of values, for "method" or for a swept or varied setting."""
-_MARKERS = (MANIFEST, COMPARISON_MANIFEST, "comparison.csv", "summary.csv")
-"""A directory with one of these files holds a sweep or comparison."""
 
 
 @dataclass(frozen=True)
@@ -110,8 +108,8 @@ def _selects_problem(name: str) -> bool:
 def _load(results: Any) -> Rows | Comparison:
     if isinstance(results, Rows | Comparison):
         return results
-    is_path = isinstance(results, Path | str)
-    if not (is_path and any(Path(results, name).is_file() for name in _MARKERS)):
+    if directory_kind(results) not in ("sweep", "comparison"):
+        is_path = isinstance(results, Path | str)
         what = results if is_path else f"an object of type {type(results).__name__}"
         raise ValueError(
             f"where needs one sweep or comparison, or its directory, but got {what}; to join other "
