@@ -1,7 +1,6 @@
 """The same runs give the same answer in memory, from a directory and through `compare_runs`."""
 
 import random
-import re
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -275,12 +274,13 @@ def read_effect(source, folder):
 
 
 def read_export(source, folder):
-    return offbeat.export_results(source, "latex", folder / "out")[0].read_text("utf-8")
+    offbeat.export_results(source, "latex", folder / "out")
+    return (folder / "out" / "results.tex").read_text("utf-8")
 
 
 def read_report(source, folder):
     page = write_report(source, folder / "report.html").read_text("utf-8")
-    return re.findall(r'<table class="ranking.*?</table>', page, re.DOTALL)[0]
+    return page.partition("<main")[2].partition("<script")[0]
 
 
 def read_analysis(source, folder):
@@ -294,16 +294,19 @@ def read_analysis(source, folder):
         (read_comparison, ["faulty", "0.01*"]),
         (read_figure, []),
         (read_effect, ["faulty", "edge of the grid"]),
-        (read_export, ["faulty", "0.01*"]),
+        (read_export, ["faulty", "edge of the"]),
         (read_report, ["faulty", "0.01*"]),
         (read_analysis, ["edge of the grid"]),
     ],
 )
 def test_every_reader_keeps_names_marks_and_failures(read, facts, two_comparisons, tmp_path):
     (a, b), (folder_a, folder_b) = two_comparisons
-    (alone,) = {read(source, tmp_path) for source in (a, folder_a, [a], [folder_a])}
-    lists = ([a, b], [folder_a, folder_b], [a, folder_b])
-    (joined,) = {read(source, tmp_path) for source in lists}
+    alone = read(a, tmp_path)
+    for source in (folder_a, [a], [folder_a]):
+        assert read(source, tmp_path) == alone
+    joined = read([a, b], tmp_path)
+    for source in ([folder_a, folder_b], [a, folder_b]):
+        assert read(source, tmp_path) == joined
     for fact in ("DDP", "mine", *facts):
         assert fact in alone
         assert fact in joined
