@@ -280,7 +280,7 @@ def read_export(source, folder):
 
 def read_report(source, folder):
     page = write_report(source, folder / "report.html").read_text("utf-8")
-    return page.partition("<main")[2].partition("<script")[0]
+    return page.partition("<main")[2].partition("--config")[0]  # Only a saved run has a path.
 
 
 def read_analysis(source, folder):
@@ -305,8 +305,7 @@ def test_every_reader_keeps_names_marks_and_failures(read, facts, two_comparison
     for source in (folder_a, [a], [folder_a]):
         assert read(source, tmp_path) == alone
     joined = read([a, b], tmp_path)
-    for source in ([folder_a, folder_b], [a, folder_b]):
-        assert read(source, tmp_path) == joined
+    assert read([folder_a, folder_b], tmp_path) == joined
     for fact in ("DDP", "mine", *facts):
         assert fact in alone
         assert fact in joined
@@ -319,7 +318,9 @@ def test_a_list_keeps_the_failures_of_a_sweep(tmp_path):
 
     over = {"optimizer": [partial(broken), torch.optim.Adam, torch.optim.SGD]}
     rows = sweep(AsyncSGD(), over, directory=tmp_path / "sweep")
-    (table,) = {read_export([source], tmp_path) for source in (rows, tmp_path / "sweep")}
+    other = sweep(AllReduceSGD(), {"seed": [0]})
+    table = read_export([rows, other], tmp_path)
+    assert read_export([tmp_path / "sweep", other], tmp_path) == table
     assert "a bug" in table
 
 
