@@ -20,7 +20,7 @@ def compared():
     bases = [simulated(small_experiment(m, steps=2)) for m in (AllReduceSGD(), AsyncSGD())]
 
     def run(base, seed, time, evaluations):
-        losses = [2] * evaluations + [1 if time else 2]
+        losses = [3] + [2] * (evaluations - 1) + [1 if time else 2]
         return with_losses(base, losses, interval=(time or 20) / evaluations, seed=seed)
 
     def compare(*times, evaluations=20):
@@ -74,7 +74,9 @@ def test_a_baseline_that_wins_gets_its_margin(compared):
 
 def test_seeds_that_start_at_the_target_leave_no_interval(compared):
     runs = compared([4] * 3, [1] * 3).summary.runs
-    runs = [with_losses(run, [1, 1], seed=0) if run.description.seed == 0 else run for run in runs]
+    runs = [
+        with_losses(run, [1, 0.5], seed=0) if run.description.seed == 0 else run for run in runs
+    ]
     result = compare_runs(runs, target="loss=1")
     assert result.answer.endswith("Too few seeds start short of the target to rank the methods.")
     assert "fastest" not in repr(result)

@@ -200,7 +200,7 @@ def _variant(entry: Entry, record: Record) -> Variant:
         labels = [caveat.label for caveat in caveats(run)]
         if record.is_swept:  # A sweep keeps only the first.
             labels = labels[:1]
-        if barely_trained(run):
+        elif barely_trained(run):
             labels.append("barely trained")
         outcomes.append(Outcome(seed, metrics, run.error, labels, resolution, met_accuracy))
     outcomes += _failures(record.errors)
