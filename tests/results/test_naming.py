@@ -221,7 +221,7 @@ def test_a_sweep_shows_default_learning_rates_missed_targets_and_any_metric(caps
     assert main(f"sweep --method SGD --workers 1 {over} {SMALL} --out out".split()) == 0
     said = capsys.readouterr().out
     assert "Untuned default learning rate: 0.001 for LAMB. Add" in said
-    assert "\ntraining loss\n" in said
+    assert "\nFinal training loss\n" in said
     rates = "Learning rate: 1 for LARS, 0.001 for LAMB."
     assert "runs that did not end as planned: missed the target" in said
     rows = rows_of("out/sweep.csv")
