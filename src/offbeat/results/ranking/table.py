@@ -14,7 +14,7 @@ from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
 from ...runs.budget_rule import mixed_rule_notes
 from ...runs.curves import (
-    EPOCHS_NOTE,
+    EPOCHS_FACT,
     PROGRESS_COLUMNS,
     UNMEASURED_MODES,
     caveats,
@@ -190,7 +190,7 @@ class ResultsTable:
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
             sentences += [f"Target: {self.goal.describe(self.split)}.", *target_notes]
         if self.axis != "seconds" and self.to_target in names:
-            sentences.append(EPOCHS_NOTE.partition(" To ")[0])
+            sentences.append(EPOCHS_FACT)
         if "speedup" in names:
             sentences.append(self.speedup_note)
         if {"seconds", "seconds_to_target", "speedup", "at"} & {*names} and self.equal_time_note:
