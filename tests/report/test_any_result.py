@@ -21,6 +21,7 @@ from offbeat.problems import Digits, Supervised
 from offbeat.report.runs.curves import chart_of
 from offbeat.results.reading.rankings import rankings
 from offbeat.topology import Complete, Ring
+from tests.support.failures import raised
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")
 
@@ -213,7 +214,9 @@ def test_the_final_figure_has_every_row_against_either_varied_setting():
         methods, PROBLEM, varying=varying, tune="none", seeds=[0], **SETTINGS
     )
     losses = sorted(entry.mean()["loss"] for entry in result.entries)
-    failed = replace(result.entries[0], key="Mine", runs=[], rate=None, error="RuntimeError")
+    failed = replace(
+        result.entries[0], key="Mine", runs=[], rate=None, error=raised("RuntimeError")
+    )
     (ranking,) = rankings(replace(result, entries=[*result.entries, failed]))
     by_workers = ["AllReduceSGD", "LocalSGD, local steps 1", "LocalSGD, local steps 2"]
     for x, axis, names in [

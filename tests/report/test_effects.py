@@ -18,6 +18,7 @@ from offbeat.charts.look import relabel_exhibits
 from offbeat.methods import SGD, LocalSGD
 from offbeat.problems import Supervised
 from offbeat.schedule import Constant, Cosine
+from tests.support.failures import DIVERGENCE
 from tests.support.sweeps import made_up_sweep
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")
@@ -69,7 +70,7 @@ def test_the_table_and_the_figure_show_the_estimates_verdicts_and_failures(tmp_p
         lambda seed: {"accuracy": 0.4 - seed / 100},
         lambda seed: {"accuracy": 0.49 + seed / 50},
         lambda seed: {"accuracy": 0.5 + 1e-8},
-        lambda seed: {} if seed else {"error": "diverged: loss inf"},
+        lambda seed: {} if seed else {"error": DIVERGENCE},
         lambda seed: {"shortfall": "missed the target"},
     ]
     over = {"delay": range(7), "seed": range(3)}

@@ -22,6 +22,7 @@ from offbeat.runs.reaching import time_to_target
 from offbeat.runs.scripts import script_run
 from offbeat.testing import simulated, small_experiment
 from tests.support.curves import with_losses
+from tests.support.failures import DIVERGENCE
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +92,7 @@ def test_the_legend_still_fits_at_the_resolution_of_saved_files():
 
 def test_diverged_runs_are_marked_and_do_not_flatten_the_others(base):
     good, bad = seeds(base, [4, 2, 1], [4, 1e30, math.inf])
-    bad.error = "diverged: too large"
+    bad.error = DIVERGENCE
     figure = offbeat.plot({"some": [good, bad], "all": [bad]})
     assert legend(figure) == ["some (1 of 2 diverged)", "all (diverged)", "diverged"]
     assert figure.axes[0].lines[-1].get_xydata().tolist() == [[1, figure.axes[0].get_ylim()[1]]]

@@ -17,6 +17,7 @@ from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
 from offbeat.report.runs.tuning import tuning_chart
 from offbeat.results.reading.rankings import rankings
+from tests.support.failures import DIVERGENCE, EARLY_STOP, raised
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")
 
@@ -77,12 +78,12 @@ def test_every_route_shows_the_metric_that_selected_with_a_panel_per_row(result,
 
 def test_failed_and_huge_scores_become_symbols(result):
     first = {
-        0.001: [{"error": "stopped early"}],
+        0.001: [{"error": EARLY_STOP}],
         0.01: [{"loss": 50}],
         0.1: [{}],
         1: [{"loss": 1e30}],
         2: [{}, {"loss": math.inf}],
-        3: [{"error": "diverged"}, {"error": "RuntimeError: busy"}],
+        3: [{"error": DIVERGENCE}, {"error": raised("RuntimeError: busy")}],
     }
     figure = offbeat.plot(with_trials(result, first, {0.1: [{"loss": 1e9}]}), kind="tuning")
     (axes,) = figure.axes
@@ -102,7 +103,7 @@ def test_failed_and_huge_scores_become_symbols(result):
 
 def test_the_panel_of_a_row_without_scores_shares_the_logarithmic_scale(result):
     settings = {"settings": (("optimizer.momentum", 0),)}
-    rows = {0.01: [settings | {"loss": 50}], 0.1: [settings]}, {1: [{"error": "diverged"}]}
+    rows = {0.01: [settings | {"loss": 50}], 0.1: [settings]}, {1: [{"error": DIVERGENCE}]}
     first, empty = draw(tuning_chart(rankings(with_trials(result, *rows))[0])).axes
     assert empty.transData.transform((1, 7))[1] == pytest.approx(
         first.transData.transform((1, 7))[1]
@@ -112,7 +113,7 @@ def test_the_panel_of_a_row_without_scores_shares_the_logarithmic_scale(result):
 def test_a_row_that_never_reached_the_target_shows_the_final_value_that_selected(result):
     reached = {"seconds_to_target": 2.0}
     timed = {0.01: [reached, {}], 0.1: [reached, {"seconds_to_target": 4.0}]}
-    untimed = {0.1: [{"accuracy": 0.5}], 1: [reached, {"error": "diverged"}]}
+    untimed = {0.1: [{"accuracy": 0.5}], 1: [reached, {"error": DIVERGENCE}]}
     times, values = panels(with_trials(result, timed, untimed))
     marks = [(mark.mean, mark.note) for mark in times.series[0].marks]
     assert marks == [(2, "a seed missed the target"), (3, "")]

@@ -26,7 +26,9 @@ from offbeat.runs.setting_text import training_text
 from offbeat.schedule import Cosine
 from offbeat.testing import simulated, small_experiment
 from offbeat.textio.csv_output import read_rows, write_rows
+from offbeat.training.schedulers import unfit_schedule
 from tests.support.curves import with_losses
+from tests.support.failures import raised
 
 SMALL = {"cluster": Cluster(workers=2), "budget": Budget(samples=640), "evaluate_every": 160}
 
@@ -116,14 +118,14 @@ def test_a_time_budget_has_no_times_and_different_budgets_are_named(row):
 
 
 def test_an_answer_names_the_rows_whose_schedule_does_not_fit(row):
-    unfit = [replace(run, notes=["schedule: it ended early"]) for run in row(AsyncSGD, [2])]
+    unfit = [replace(run, notes=unfit_schedule("it ended early")) for run in row(AsyncSGD, [2])]
     text = answer(row(AllReduceSGD, [1]) + unfit)
     assert text.endswith("The learning rate schedule does not fit the runs of AsyncSGD.")
 
 
 def test_a_row_that_failed_never_wins(row):
     failed = row(AsyncSGD, [1, 1, 1])
-    failed[0] = replace(failed[0], error="KeyError: 'x'")
+    failed[0] = replace(failed[0], error=raised("KeyError: 'x'"))
     assert answer(failed + row(AllReduceSGD, [2, 2, 2])) == (
         "AllReduceSGD ends at test loss 2.000, after 1.00 simulated seconds. "
         "AsyncSGD: 1 of 3 failed."

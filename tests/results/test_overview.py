@@ -7,6 +7,7 @@ import pytest
 import offbeat
 from offbeat.report.ready_made import exhibits_of
 from offbeat.sweep import pivot
+from tests.support.failures import DIVERGENCE
 from tests.support.sweeps import made_up_sweep
 
 OPTIMIZERS = ["SGD(lr=0.0123, momentum=0.9)", "Adam(lr=0.0123)"]
@@ -57,7 +58,7 @@ def test_best_selects_by_the_mean_and_never_a_failure():
     def fields(rate, delay, seed):
         return {
             "loss": [(0, 9), (4, 4), (3, 3)][rate][seed],
-            "error": "diverged" if delay == 2 and seed else None,
+            "error": DIVERGENCE if delay == 2 and seed else None,
             "shortfall": "missed the target" if (rate, delay, seed) == (2, 1, 0) else "",
         }
 
@@ -73,7 +74,7 @@ def test_best_selects_by_the_mean_and_never_a_failure():
     with pytest.raises(ValueError, match=r"'lr'; choose a swept setting: optimizer\.lr, delay$"):
         sweep.best("lr")
     with pytest.raises(ValueError, match="every choice has a run that failed"):
-        made_up_sweep({"delay": [0, 1]}, lambda _: {"error": "diverged"}).best()
+        made_up_sweep({"delay": [0, 1]}, lambda _: {"error": DIVERGENCE}).best()
 
 
 def test_x_and_y_name_swept_settings():
@@ -93,7 +94,7 @@ def test_x_and_y_name_swept_settings():
 
 def test_tables_and_figures_average_only_the_seeds_that_finished():
     def fields(delay, seed):
-        error = "diverged: loss nan" if seed < delay else None
+        error = DIVERGENCE if seed < delay else None
         return {"accuracy": 0.2 * seed, "loss": 1, "samples": 100 * seed, "error": error}
 
     sweep = made_up_sweep({"delay": [0, 1, 3], "seed": [0, 1, 2]}, fields)

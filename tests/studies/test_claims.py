@@ -14,9 +14,10 @@ from offbeat.studies.claims import decide, judge
 from offbeat.studies.measures import Measurements, Observation
 from offbeat.studies.runners.base import Record
 from offbeat.studies.schema import Claim
+from tests.support.failures import DIVERGENCE
 
 NO, UNSURE, NO_EFFECT, HELD = Verdict
-DIVERGED = Record(history=[{"loss": 0.0, "seconds": 0.0}], error="diverged: worker 0")
+DIVERGED = Record(history=[{"loss": 0.0, "seconds": 0.0}], error=DIVERGENCE)
 FAILED = Record(error="worker 0 was killed")
 
 

@@ -13,6 +13,7 @@ from offbeat.studies.curves import best
 from offbeat.studies.execute import _say_assumed_goals
 from offbeat.studies.results import tuning_table
 from offbeat.studies.runners.base import Record
+from tests.support.failures import DIVERGENCE
 
 X = torch.randn(128, 4, generator=torch.Generator().manual_seed(0))
 STUDY = """
@@ -78,7 +79,7 @@ def test_measures_and_tuning_follow_the_direction_that_a_metric_declares(tmp_pat
 
 @pytest.mark.parametrize(("is_higher_better", "worst"), [(True, -math.inf), (False, math.inf)])
 def test_a_diverged_run_has_the_worst_value(is_higher_better, worst):
-    record = Record(error="diverged: worker 0", directions={"score": is_higher_better})
+    record = Record(error=DIVERGENCE, directions={"score": is_higher_better})
     assert best(record, "score") == worst
 
 

@@ -11,6 +11,7 @@ from offbeat.experiments.description import describe
 from offbeat.methods import SGD
 from offbeat.sweep import Row, Rows
 from offbeat.testing import small_experiment
+from tests.support.failures import DIVERGENCE
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +31,7 @@ def rows_of(over, result):
 def test_a_heat_map_sorts_its_axes_and_tells_diverged_cells_from_bad_ones():
     def result(optimizer, delay, rate, seed):
         diverges = optimizer == "SGD" and delay == 16 and (rate == 1 or seed == 0)
-        return {"loss": 1 + delay * rate, "error": "diverged: nan" if diverges else None}
+        return {"loss": 1 + delay * rate, "error": DIVERGENCE if diverges else None}
 
     over = {
         "optimizer": ["SGD", "Adam"],

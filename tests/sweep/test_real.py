@@ -20,6 +20,7 @@ from offbeat.sweep.real import failed_by_accident
 from offbeat.system.forks import MISSING_GUARD_CODE
 from offbeat.system.shell import quote
 from tests.support.directories import contents
+from tests.support.failures import DIVERGENCE
 from tests.support.runtime import processes
 
 sweep = partial(offbeat.run_sweep, AsyncSGD(), budget=Budget(samples=160), real=True)
@@ -70,7 +71,7 @@ def test_the_command_drops_journals(tmp_path, capsys):
         ("no worker is left", (), False),
         ("no worker is left", (Fault(kind="crash", rank=1, at=9.0),), True),
         ("process 1: NameError: oops", (Fault(kind="crash", rank=1, at=9.0),), False),
-        ("diverged: the loss is nan", (), True),
+        (DIVERGENCE, (), True),
     ],
 )
 def test_only_an_accidental_failure_runs_again(error, faults, is_kept, endings, tmp_path):

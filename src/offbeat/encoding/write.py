@@ -25,6 +25,7 @@ from safetensors.torch import save, save_file
 from torch import Tensor
 
 from ..util.files import Content, MappedFile
+from ..util.notices import Note
 from .form import (
     ARRAY_DTYPE_PATTERN,
     METADATA_KEY,
@@ -151,6 +152,8 @@ class _Encoder:
             return {"bytes": self._add(_byte_tensor(value), at)}
         if kind is memoryview and isinstance(value.obj, mmap.mmap):
             return {"bytes": self._add(torch.frombuffer(value, dtype=torch.uint8), at)}
+        if kind is Note:
+            return str(value)
         if isinstance(value, Path):
             return {"path": str(value)}
         if isinstance(value, np.ndarray | np.generic):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sysconfig
 import traceback
 from collections.abc import Iterable
@@ -83,27 +82,11 @@ class CaptureError(RunError, ValueError):
     """Raised when saving a node in the middle of a round, or loading a mismatched state."""
 
 
-_PREFIXES = (
-    Failure.DIVERGED,
-    Failure.STOPPED,
-    Failure.INTERRUPTED,
-    Failure.NO_RATE,
-    Failure.CUT_SHORT,
-)
-"""The kinds whose messages begin with their values."""
-
-
 def failure_of(error: str | None) -> Failure:
     """Return the kind of a run's error."""
     if not error:
         return Failure.NONE
-    if kind_of(error):
-        return Failure(kind_of(error))
-    for kind in _PREFIXES:
-        if error.startswith(kind):
-            return kind
-    is_exception = re.search(r"^\w+(:| \(|$)| raised \w+:|ran out of memory", error)
-    return Failure.EXCEPTION if is_exception else Failure.OTHER
+    return Failure(kind_of(error) or Failure.OTHER)
 
 
 def have_diverged(errors: Iterable[str | None]) -> bool:
