@@ -18,6 +18,7 @@ from ...grid.cell_names import COMPARISON_MANIFEST as MANIFEST
 from ...grid.cell_names import current_runs
 from ...grid.manifest import Settings, read_flat
 from ...migrations.grids import table_encoding, was_target_given
+from ...migrations.kinds import read_error
 from ...textio.csv_output import unescape
 from ...textio.tables import read_table
 from ...util.errors import failure_of
@@ -39,7 +40,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
         return {}
     goal = read_target(folder) or Target.parse("accuracy")
     trials = _read_trials(folder, goal)
-    errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
+    errors = {_entry_name(row): read_error(row) for row in rows if not row.get("seed")}
     manifest = _valid_manifest(folder)
     # Whether a row tries several rates unless its scheduler overrides them.
     is_searched = "default_rates" in manifest and manifest.get("trials") != 1
@@ -92,7 +93,7 @@ def has_result(folder: Path) -> bool:
     """Return whether a comparison's table has a final run that did not raise."""
     with suppress(ValueError):  # The table is damaged.
         runs = (row for row in _read_rows(folder / "comparison.csv") if row.get("seed"))
-        return not all(failure_of(row.get("error")).is_exception for row in runs)
+        return not all(failure_of(read_error(row)).is_exception for row in runs)
     return False
 
 
@@ -105,7 +106,7 @@ def _read_trials(folder: Path, goal: Target) -> list[Trial]:
             seed=int(row["seed"]),
             loss=float(row["validation_loss"]),
             accuracy=float(row["validation_accuracy"]),
-            error=row["error"] or None,
+            error=read_error(row),
             value=None if goal.metric == "accuracy" else _number(row, f"validation_{goal.metric}"),
             mode=goal.mode,
             seconds_to_target=_number(row, "seconds_to_target"),
@@ -162,7 +163,7 @@ def _read_rows(path: Path, *required: str) -> list[dict[str, str]]:
         return []
     table = read_table(path, header=True, encoding=table_encoding(path))
     optional = ("family", "seed", "rate", "rate_at_edge", "error", "target", "seconds_to_target")
-    optional += ("entry", "varied", "target_given")
+    optional += ("entry", "varied", "target_given", "error_kind")
     names = [*table.names, "method", *required, *(n for n in optional if table.find(n) is not None)]
     columns = {name: list(map(unescape, table.text(name))) for name in names if name}
     for name, cells in columns.items():
