@@ -12,6 +12,7 @@ from offbeat.results.ranking.by_time import ByTime
 from offbeat.results.reading.rankings import rankings
 from offbeat.testing import simulated, small_experiment
 from tests.support.curves import with_losses
+from tests.support.failures import DIVERGENCE
 
 
 @pytest.fixture(scope="module")
@@ -128,7 +129,7 @@ def test_a_rival_whose_budget_ended_first_has_not_lost(compared):
     )
     assert "fastest" not in repr(result)
     assert compared([None] * 3, [10] * 3).answer.endswith("AllReduceSGD does not reach it.")
-    diverged = [replace(run, error="diverged", stop="error") for run in result.entries[0].runs]
+    diverged = [replace(run, error=DIVERGENCE, stop="error") for run in result.entries[0].runs]
     collapsed = [with_losses(run, [2, 2.1]) for run in result.entries[0].runs]
     for runs in (diverged, collapsed):
         lost = compare_runs([*runs, *result.entries[1].runs], target="loss=1")
