@@ -15,6 +15,7 @@ from offbeat.experiments.class_notes import with_class_notes
 from offbeat.methods import SGD, AsyncSGD, DelayCompensatedSGD, LocalSGD
 from offbeat.migrations.kinds import read_error, read_notes
 from offbeat.results.reading.comparison_files import entries_from_tables
+from offbeat.results.reading.sweep_files import load_sweep
 from offbeat.runs.curves import OTHER_CODE, caveats, failure_label
 from offbeat.runs.notes import notes_beyond_caveats, other_notes
 from offbeat.studies.runners.base import Record
@@ -106,7 +107,7 @@ def test_a_reworded_divergence_is_not_trained_again(tmp_path):
     (first,) = sweep()
     reword_files(tmp_path, "diverged:")
     assert not needs_retry(tmp_path / "cells" / first.cell)
-    for (row,) in (offbeat.load_sweep(tmp_path), sweep()):
+    for (row,) in (load_sweep(tmp_path), sweep()):
         assert row.error.startswith("Oops:")
         assert failure_of(row.error) is Failure.DIVERGED
 
@@ -160,7 +161,7 @@ def test_notes_of_earlier_releases_get_a_kind():
 
 def test_charts_of_earlier_releases_mark_divergence(tmp_path):
     marks = [Mark(0, [], "1 of 3\ndiv."), Mark(1, [], "n/a")]
-    chart = Chart(kind="heatmap", title="", x_label="", panels=[Panel("", "", [Series("", marks)])])
+    chart = Chart(kind="heatmap", x="", panels=[Panel(y="", series=[Series("", marks)])])
     Exhibits({"map": chart}, {}).save(tmp_path)
     path = tmp_path / "exhibits.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 1}))

@@ -23,7 +23,7 @@ from ...runs.run import Run
 from ...util.arguments import quoted
 from ...util.errors import error_fields
 from ...util.frames import with_numbers
-from ...util.notices import join_names, say
+from ...util.notices import Note, NoteKind, join_names, of_kind, say
 from ..rows.entries import Entry as Entry
 from ..rows.entries import Trial as Trial
 from ..rows.entries import entry_names, evaluation_at, printed_names
@@ -43,10 +43,6 @@ _RESERVED = (*_IDENTITY, "error", "error_kind", "target", "target_given", "short
 """Columns of comparison.csv. A custom metric with such a name is written as `final_NAME`."""
 
 UNFINISHED = "The comparison is unfinished"
-
-
-class Unfinished(str):
-    """A note that a comparison lacks runs. Every table, figure and answer repeats it."""
 
 
 TuneFor = Literal["final", "time"]
@@ -194,8 +190,8 @@ class Comparison:
     @property
     def _unfinished(self) -> list[str]:
         if self.interrupted:
-            return [Unfinished(UNFINISHED)]
-        return [note for note in self.notes if isinstance(note, Unfinished)]
+            return [Note(UNFINISHED, NoteKind.UNFINISHED)]
+        return of_kind(NoteKind.UNFINISHED, self.notes)
 
     def _standings(self) -> Standings:
         table = self.ranked

@@ -12,7 +12,8 @@ from ...grid.storage import CELLS_FOLDER, REPLACING_FILE
 from ...migrations.kinds import read_error
 from ...textio.csv_output import read_rows
 from ...util.errors import Failure, failure_of
-from ..ranking.results import UNFINISHED, Unfinished
+from ...util.notices import Note, NoteKind
+from ..ranking.results import UNFINISHED
 from .comparison_files import entries_from_tables
 
 
@@ -26,14 +27,14 @@ def unfinished_notes(runs: Iterable[Path]) -> list[str]:
     for folder in sorted({run.parent for run in given}):
         if (folder / REPLACING_FILE).is_file():
             note = f"{UNFINISHED}: a call began to replace its final runs; repeat that call"
-            notes.append(Unfinished(note))
+            notes.append(Note(note, NoteKind.UNFINISHED))
             continue
         kind = "sweep" if folder.name == CELLS_FOLDER else "comparison"
         with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest.
             done, total = _count_cells(folder) if kind == "sweep" else _count_final_runs(folder)
             if done < total and given >= set(current_runs(folder)):
                 note = f"The {kind} is unfinished: it has {done} of {total} runs"
-                notes.append(note if kind == "sweep" else Unfinished(note))
+                notes.append(note if kind == "sweep" else Note(note, NoteKind.UNFINISHED))
     return notes
 
 

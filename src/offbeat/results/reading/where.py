@@ -17,8 +17,8 @@ from ...runs.naming import problem_key, without_replaced
 from ...runs.origins import origin_of
 from ...runs.run import Run
 from ...util.arguments import quoted
-from ...util.notices import join_names
-from ..ranking.results import Comparison, Unfinished
+from ...util.notices import Note, NoteKind, join_names
+from ..ranking.results import Comparison
 from ..ranking.table import TablePart
 from ..rows.entries import Entry
 from ..rows.settings import BATCH_SIZE
@@ -118,7 +118,8 @@ def _load(results: Any) -> Rows | Comparison:
     with suppress(ValueError):  # It is a comparison, or a sweep that has only some runs so far.
         return load_sweep(results)
     whole = compare_runs(results, varying=[SEED])
-    notes = list(map(Unfinished, unfinished_notes(listed_runs(Path(results)))))
+    texts = unfinished_notes(listed_runs(Path(results)))
+    notes: list[str] = [Note(text, NoteKind.UNFINISHED) for text in texts]
     return replace(whole, notes=notes, experiment=held_experiment(whole))
 
 
