@@ -20,7 +20,7 @@ def _add_groups(analysis: dict[str, Any]) -> None:
 
 def _mark_divergence(exhibits: dict[str, Any]) -> None:
     """Up to release 0.19, only a mark's note said that a seed had diverged."""
-    panels = [panel for chart in exhibits["charts"] for panel in chart["panels"]]
+    panels = [panel for chart in exhibits["charts"].values() for panel in chart["panels"]]
     for mark in (mark for panel in panels for each in panel["series"] for mark in each["marks"]):
         mark["has_diverged"] = mark.get("note", "").endswith("div.")
 
