@@ -9,7 +9,8 @@ from dataclasses import replace
 
 from ...experiments.config_diff import is_within
 from ...results.reading.rankings import Ranking
-from ...results.rows.provenance import Values
+from ...results.rows.one_machine import ONE_MACHINE, needs_several_workers
+from ...results.rows.provenance import Record, Values
 from ...results.sweeps.row import Row
 from ...runs.naming import LR_SETTING, without_replaced
 from ...runs.setting_text import legend_label
@@ -24,22 +25,27 @@ def varied_settings(ranking: Ranking) -> set[str]:
 
 
 def _row_settings(ranking: Ranking) -> dict[str, Values]:
-    """Return the settings that define each row with runs, by its name.
-
-    A comparison records those that it varied, or that `compare_runs` allowed to differ. Loose runs
-    are defined by all their differences.
-    """
+    """Return the settings that define each row with runs, by its name."""
     differences = {named.run: named.group.values for named in ranking.named}
     settings: dict[str, Values] = {}
-    for entry in (entry for entry in ranking.table.entries if entry.runs):
+    for entry, method in zip(ranking.table.entries, ranking.table.methods, strict=True):
+        if not entry.runs:
+            continue
         record = entry._record
         values = differences[entry.runs[0]]
-        if ranking.tuned:
-            free = [n for n in values if any(is_within(n, each) for each in record.free)]
-            free += [LR_SETTING] if free and LR_SETTING in values else []
-            values = {name: values[name] for name in free if name not in record.tuned}
+        if ranking.tuned or record.is_swept:  # Only loose runs are defined by every difference.
+            values = {name: text for name, text in values.items() if _is_free(name, record)}
+        if method == ONE_MACHINE:
+            values = {name: values[name] for name in values if not needs_several_workers(name)}
         settings[entry.label] = values | record.varied
     return settings
+
+
+def _is_free(name: str, record: Record) -> bool:
+    """Return whether `compare_runs` let a setting differ, and the record has no value for it."""
+    free = [*record.free, LR_SETTING] if record.free else []
+    is_recorded = any(is_within(name, each) for each in (*record.varied, *record.tuned))
+    return not is_recorded and any(is_within(name, each) for each in free)
 
 
 def against_setting(ranking: Ranking, rows: Sequence[Row], setting: str) -> list[Row]:
