@@ -62,14 +62,17 @@ def exhibits_of(
         reject_run_options(run_options)
         return results._exhibits(metrics)
     saved = directory_kind(results)
-    exhibits = _saved_exhibits(Path(results), saved) if saved else _measured_exhibits(results)
+    if saved and saved != "comparison":
+        reject_run_options(run_options)
+        return select_figures(_saved_exhibits(Path(results), saved), metrics)
+    exhibits = _measured_exhibits(results)
     if exhibits is None:
         return None
     reject_run_options(run_options)
     return select_figures(exhibits, metrics)
 
 
-def _saved_exhibits(directory: Path, kind: DirectoryKind) -> Exhibits | None:
+def _saved_exhibits(directory: Path, kind: DirectoryKind) -> Exhibits:
     if kind == "study":
         raise ValueError(
             f"the study in {directory} has no figures; repeat its command to finish it"
@@ -85,7 +88,7 @@ def _saved_exhibits(directory: Path, kind: DirectoryKind) -> Exhibits | None:
         from .hogwild.figures import hogwild_exhibits
 
         return hogwild_exhibits(load(directory))
-    return Exhibits.load(directory) if kind == "figures" else None
+    return Exhibits.load(directory)
 
 
 def _measured_exhibits(results: Any) -> Exhibits | None:

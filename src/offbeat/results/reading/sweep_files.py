@@ -22,12 +22,12 @@ from ...textio.csv_output import read_rows
 from ..sweeps.row import OTHER_METRICS, ROW_METRICS, Row, fill_missing_fields, swept_values
 from ..sweeps.rows import Rows
 from ..sweeps.runs import SweepRuns
+from .directories import directory_kind
 
 
 def is_sweep(results: object) -> TypeGuard[Rows | Path | str]:
     """Return whether this is a sweep's result or its directory."""
-    is_path = isinstance(results, Path | str)
-    return Path(results, MANIFEST).is_file() if is_path else isinstance(results, Rows)
+    return isinstance(results, Rows) or directory_kind(results) == "sweep"
 
 
 def swept_settings(sweep: Rows | Path | str) -> Mapping[str, Sequence[str]]:
