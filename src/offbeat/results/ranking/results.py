@@ -248,7 +248,7 @@ class Comparison:
         results = comparison.summary if columns else comparison.ranked
         return results.table(columns)
 
-    def _with_baseline(self, name: str | None) -> Comparison:
+    def _with_baseline(self, name: object) -> Comparison:
         """Return a copy in which speedups refer to the row with this name, if one is given."""
         if name is None:
             return self
