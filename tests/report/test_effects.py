@@ -18,6 +18,7 @@ from offbeat.charts.look import relabel_exhibits
 from offbeat.methods import SGD, LocalSGD
 from offbeat.problems import Supervised
 from offbeat.schedule import Constant, Cosine
+from offbeat.sweep import Rows
 from tests.support.failures import DIVERGENCE
 from tests.support.sweeps import made_up_sweep
 
@@ -49,7 +50,7 @@ def test_each_condition_has_scipys_paired_interval_and_times_have_ratios():
         np.reshape([r.get(n) for r in sweep], (2, 3, 3)) for n in ("accuracy", "seconds")
     )
     # The seed pairs runs, and not their position.
-    sweep = sweep._with_rows([*sweep[:3], sweep[5], sweep[4], sweep[3], *sweep[6:]])
+    sweep = Rows([*sweep[:3], sweep[5], sweep[4], sweep[3], *sweep[6:]])
     frame = effect(sweep, "delay", ["accuracy", "seconds"]).to_dataframe()
     assert list(frame["delay"]) == [8, 0, 2] * 4
     found = frame[NUMBERS].to_numpy().reshape(2, 2, 3, 3)

@@ -139,7 +139,7 @@ def test_a_rival_whose_budget_ended_first_has_not_lost(compared):
 def test_a_diverged_seed_is_in_no_mean_and_its_row_does_not_win(compared):
     first, second = compared([10] * 3, [10] * 3).entries
     runs = [with_losses(run, [9, k], seed=k) for k, run in enumerate(first.runs, 1)]
-    runs[2] = replace(runs[2], error="diverged: loss inf", stop="error")
+    runs[2] = replace(runs[2], error=DIVERGENCE, stop="error")
     rivals = [with_losses(run, [9, 5], seed=k) for k, run in enumerate(second.runs, 1)]
     result = compare_runs([*runs, *rivals], target="loss")
     table = result.table(["loss", "f1"])

@@ -204,7 +204,8 @@ def test_seconds_are_refused_across_batch_sizes_and_explained_across_problem_set
 def test_the_time_to_stop_ranks_a_sweep_that_stops_at_an_accuracy(over, metric):
     options = {"cluster": Cluster(workers=1), "budget": Budget(epochs=9, accuracy=0.3)}
     rows = sweep(SGD(), over, Digits(), **options)
-    rows = rows._with_rows([replace(rows[0], accuracy=0.9), rows[1]])  # The slower overshoots.
+    overshot = replace(rows[0], accuracy=0.9)  # This is the slower one.
+    rows = rows._showing(replace(rows._display, rows=[overshot, rows[1]]))
     assert rows[1].get(metric) < rows[0].get(metric)
     assert (rows.best(), rows.best(by="accuracy")) == (rows[1:], rows[:1])
     assert metric in rows.table().head[-1]
