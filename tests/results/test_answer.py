@@ -8,6 +8,7 @@ import pytest
 
 from offbeat import compare_runs
 from offbeat.methods import AllReduceSGD, AsyncSGD
+from offbeat.report.tables import footnotes
 from offbeat.results.ranking.by_time import ByTime
 from offbeat.results.reading.rankings import rankings
 from offbeat.testing import simulated, small_experiment
@@ -145,5 +146,6 @@ def test_a_diverged_seed_is_in_no_mean_and_its_row_does_not_win(compared):
     table = result.table(["loss", "f1"])
     assert table.rows[0][1:] == ["1.500, 1 of 3 diverged", "0.7500"]
     assert "Means include only finished runs: 2 of 3 for AllReduceSGD." in table.note
+    assert "Means include only finished runs: 2 of 3 for AllReduceSGD" in footnotes(result)
     assert result.entries[0].mean()["loss"] == 1.5
     assert compare_runs([*runs, *rivals]).answer.startswith("AsyncSGD ends")

@@ -185,6 +185,11 @@ def _latex_column(title: str, cells: list[str]) -> list[str]:
     return [alignment, head, *map(format_cell, cells)]
 
 
+def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [head, ["---"] * len(head), *rows]
+    return "".join(f"| {' | '.join(map(markdown_text, line))} |\n" for line in lines)
+
+
 def markdown_text(text: object) -> str:
     """Escape the characters that Markdown would read as markup, HTML or a formula."""
     special = (

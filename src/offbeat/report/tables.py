@@ -72,6 +72,8 @@ def footnotes(comparison: Comparison) -> list[str]:
             f"± is the sample standard deviation over {table.seeds}; values are "
             "means over the seeds, except for the maximum staleness"
         )
+    if table.finished_note:
+        notes.append(table.finished_note)
     notes += [*rate_notes(entries), *table.shortfall_notes]
     if table.axis != "seconds":
         notes.append(EPOCHS_NOTE)

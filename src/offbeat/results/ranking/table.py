@@ -274,12 +274,17 @@ class ResultsTable:
     def seeds_note(self) -> str:
         """The note that explains ± and counts the finished seeds, or "" for a single seed."""
         note = self.seeds and f"Mean ± standard deviation over {self.seeds}."
+        return f"{note} {self.finished_note}." if self.finished_note else note
+
+    @property
+    def finished_note(self) -> str:
+        """The note that counts the finished seeds of the rows in which others failed, or ""."""
         counts = join_names(
             f"{len(entry._averaged_runs)} of {len(entry.runs)} for {name}"
             for name, entry in zip(self._names, self.entries, strict=True)
             if 0 < len(entry._averaged_runs) < len(entry.runs)
         )
-        return f"{note} Means include only finished runs: {counts}." if counts else note
+        return counts and f"Means include only finished runs: {counts}"
 
     @property
     def few_seeds_note(self) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -173,16 +172,3 @@ def failure_text(group: Group) -> str:
     elif kinds == {Failure.DIVERGED}:
         word = "diverged"
     return summarize_labels([word if row.error else None for row in group.rows])
-
-
-def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format a pivot table as Markdown."""
-    lines = [head, ["---"] * len(head), *rows]
-    return "".join(f"| {' | '.join(map(_escape_markdown, line))} |\n" for line in lines)
-
-
-def _escape_markdown(cell: str) -> str:
-    """Escape what Markdown would read as a column, emphasis, link, HTML or formula."""
-    # Besides | * ` $ ~ <, match "(" after "]", "_" unless it follows a letter or digit, and a
-    # backslash unless a space follows it.
-    return re.sub(r"[|*`$~<]|(?<=\])\(|(?<![^\W_])_|\\(?! )", r"\\\g<0>", cell)
