@@ -2,7 +2,6 @@ from itertools import islice
 
 import numpy as np
 import pytest
-import yaml
 
 from offbeat.cluster import (
     Access,
@@ -20,6 +19,7 @@ from offbeat.cluster import (
     Stalling,
 )
 from offbeat.experiments.config import load_experiment
+from offbeat.experiments.parsing.config_file import dump_settings
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import ADPSGD, AsyncSGD
 from offbeat.testing import small_experiment
@@ -361,7 +361,7 @@ def test_inconsistent_fault_schedule_is_refused(faults, told):
 def test_every_cluster_field_round_trips_through_yaml(tmp_path):
     experiment = small_experiment(AsyncSGD(), cluster=Cluster(**EVERYTHING))
     config = to_config(experiment)
-    (tmp_path / "experiment.yaml").write_text(yaml.safe_dump(config))
+    (tmp_path / "experiment.yaml").write_text(dump_settings(config))
     loaded = load_experiment(tmp_path / "experiment.yaml")
     assert loaded.cluster == experiment.cluster
     assert to_config(loaded.cluster) == config["cluster"]

@@ -52,7 +52,7 @@ class NeverWaits(Method):
     ],
 )
 def test_step_time_and_traffic_match_closed_forms(method, seconds, sent):
-    found = predict(method, CLUSTER, steps=16)
+    found = predict(method, replace(CLUSTER, backward=0), steps=16)
     assert found.step_seconds == pytest.approx(seconds, rel=1e-5)
     assert found.throughput == pytest.approx(N / seconds, rel=1e-5)
     assert found.utilization == pytest.approx(1 / seconds, rel=1e-5)

@@ -20,6 +20,7 @@ from offbeat.experiments.config import build, experiment_parser, load_experiment
 from offbeat.experiments.config_diff import differing_settings, settings, without_folders
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.experiments.parsing.assignments import expand_value
+from offbeat.experiments.parsing.config_file import dump_settings
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares
@@ -156,7 +157,7 @@ def test_problem_config_records_its_factory_and_arguments(
     config = to_config(experiment_of("--problem", f"own_things.py:{options[0]}", *options[1:]))
     prefix = json.dumps(f"{file}:").strip('"')
     assert json.loads(json.dumps(config["problem"]).replace(prefix, "")) == said
-    Path("experiment.yaml").write_text(yaml12.dump(config))
+    Path("experiment.yaml").write_text(dump_settings(config))
     assert to_config(load_experiment(Path("experiment.yaml"))) == config
 
 
