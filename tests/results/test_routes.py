@@ -313,6 +313,13 @@ def test_every_reader_keeps_names_marks_and_failures(read, facts, two_comparison
     assert "yours" in joined
 
 
+def test_a_key_for_a_whole_comparison_keeps_the_names_of_its_rows(two_comparisons):
+    for first, second in two_comparisons:
+        named = {"one": first, "two": second}
+        assert list(compare_runs(named).runs)[:2] == ["one, DDP", "one, mine"]
+        assert "one, mine" in read_figure(named, None)
+
+
 def test_a_list_keeps_the_failures_of_a_sweep(tmp_path):
     def broken(parameters):
         raise RuntimeError("a bug")
