@@ -25,6 +25,7 @@ from ..engine.clock import SECOND
 from ..engine.in_flight import with_in_flight
 from ..experiments.experiment import Experiment
 from ..experiments.stops import Stop
+from ..migrations.kinds import read_error, read_notes
 from ..runs.run import Metrics, Run
 from ..simulator.checkpoints.schema import declare
 from ..simulator.evaluation_schedule import next_evaluation
@@ -40,7 +41,8 @@ from ..training.divergence import (
 from ..training.evaluation import Evaluation
 from ..training.gradient_backends import PendingGradient
 from ..training.shared_parameters import CommonParameters
-from ..util.errors import RunError
+from ..util.errors import RunError, error_fields
+from ..util.notices import note_fields
 from .gradients import ReplicaEvaluator, ReplicaGradients
 from .optimizers import ReplicaOptimizer, load_optimizer, save_optimizer
 from .replica_setup import ReplicaSetup
@@ -225,8 +227,8 @@ class ReplicaSimulation(Simulation):
             "kinds": list(self.trace.kinds),
             "seconds": self.last_gradient / SECOND,
             "stop": stop,
-            "error": error,
-            "notes": self._result.notes(stop, self._histories[replica]),
+            **error_fields(error),  # A checkpoint holds these, and only as plain data.
+            **note_fields(self._result.notes(stop, self._histories[replica])),
         }
 
     def _run_of(
@@ -243,14 +245,17 @@ class ReplicaSimulation(Simulation):
                 table["loss"] = np.array(self._losses[replica :: self.replicas])[:length]
             trace.rows[name].extend(table)
         self._evaluations.last_model = self._models[replica]
-        fields["notes"] = fields["notes"] + nan_loss_notes(trace, fields["error"])
+        error = read_error(fields)
         return replace(
             self._result.run(self.stop, None),
             experiment=self._experiments[replica],
             metrics=self._histories[replica],
             trace=trace,
             layout=self._stacked.single.layout,
-            **fields,
+            seconds=fields["seconds"],
+            stop=fields["stop"],
+            error=error,
+            notes=read_notes(fields) + nan_loss_notes(trace, error),
         )
 
 
