@@ -11,9 +11,10 @@ from torch import nn
 
 from offbeat import Budget, Cluster, Experiment
 from offbeat.methods import SGD
+from offbeat.migrations.format import Format
 from offbeat.problems import LeastSquares, Split, Supervised
 from offbeat.simulator import evaluation_schedule
-from offbeat.simulator.checkpoints import Checkpointing
+from offbeat.simulator.checkpoints import Checkpointing, schema
 from offbeat.simulator.simulation import Simulation
 from offbeat.testing.resumption import is_same_run
 from offbeat.training import evaluation
@@ -52,7 +53,9 @@ def resumed(begun, continued, directory):
 
 @pytest.fixture
 def costly(monkeypatch):
-    monkeypatch.setattr(evaluation_schedule, "SMALL_WORK", 0)
+    for name in ("LIMITS", "FREQUENT_LIMITS"):
+        limits = getattr(evaluation_schedule, name)._replace(small_work=0)
+        monkeypatch.setattr(evaluation_schedule, name, limits)
     monkeypatch.setattr("offbeat.training.loss_checks.CHEAP_WORK", 0)
     monkeypatch.setattr(evaluation, "SMALL_ACTIVATION_BYTES", 0)
 
@@ -63,10 +66,28 @@ def costly(monkeypatch):
 )
 def test_a_costly_model_is_evaluated_less_often(costly, budget):
     run = Simulation(experiment(budget=budget, evaluate_train=40)).run()
-    assert 6 <= len(run.metrics) <= max(6, 3 * run.metrics[-1].samples / (COST + 24))
+    assert 6 <= len(run.metrics) <= max(6, run.metrics[-1].samples / (COST + 24))
     (note,) = run.notes
     assert f"only {len(run.metrics)} points" in note
     assert "set evaluate_every" in note
+
+
+@pytest.mark.parametrize(("samples", "points"), [(360, 6), (960, 11), (3600, 31)])
+def test_a_run_evaluates_at_most_as_many_samples_as_it_trains_on(costly, samples, points):
+    assert len(Simulation(experiment(budget=Budget(samples=samples))).run().metrics) == points
+
+
+def test_a_checkpoint_of_an_earlier_format_keeps_its_schedule(costly, tmp_path, monkeypatch):
+    earlier = experiment(_evaluations="frequent")
+    with monkeypatch.context() as patch:
+        patch.setattr("offbeat.training.checkpoint.SIMULATOR", Format(version=7))
+        patch.delitem(schema.FIELDS[Simulation], "evaluates_frequently")
+        with pytest.raises(Saved):
+            Simulation(earlier).run(SavingOnce(tmp_path, 0.1).drive)
+    run = Simulation(experiment()).run(Checkpointing.resuming(tmp_path, 1e9).drive)
+    assert len(run.metrics) == 12
+    whole = Simulation(earlier).run()
+    assert is_same_run(run, whole)
 
 
 def test_a_short_time_limit_says_that_the_curve_has_few_points():
@@ -102,7 +123,7 @@ def test_convolutions_count_once_per_position():
 def test_a_run_that_stops_early_has_a_curve_and_resumes(costly, tmp_path):
     stopping = experiment(budget=Budget(epochs=1000, train_loss=0.45))
     run = Simulation(stopping).run()
-    assert [row.samples for row in run.metrics[:4]] == [0, 36, 72, 144]
+    assert [row.samples for row in run.metrics[:4]] == [0, 84, 168, 336]
     assert 0.95 * 0.45 <= run.metrics[-1].train_loss <= 0.45
     assert is_same_run(resumed(stopping, stopping, tmp_path), run)
 

@@ -42,9 +42,10 @@ def _add_correction(name: str, fields: Fields) -> None:
         fields["correction"] = 0.0
 
 
-def _add_python_states(name: str, fields: Fields) -> None:
+def _add_states_and_schedule(name: str, fields: Fields) -> None:
     if name == ROOT:
         fields["gradients"]["python_states"] = None
+        fields["parts"]["simulation"]["evaluates_frequently"] = True
 
 
 def current_reference(reference: tuple[Any, ...], version: int) -> tuple[Any, ...] | None:
@@ -69,5 +70,10 @@ def as_fields(state: Any, names: list[str]) -> Fields:
 CHECKPOINT = Format(version=3, first=2)  # From 3 on, a node may have a `PythonState`.
 SIMULATOR = Format(
     version=9,
-    steps={2: _remove_underscores, 3: _add_loss_checks, 6: _add_correction, 9: _add_python_states},
+    steps={
+        2: _remove_underscores,
+        3: _add_loss_checks,
+        6: _add_correction,
+        9: _add_states_and_schedule,
+    },
 )

@@ -21,6 +21,8 @@ Manifest = dict[str, Any]
 
 BACKWARD_KEY = "default_backward"
 """The `cluster.backward` of the runs that set none, in a directory of 0.19 or earlier."""
+EVALUATIONS_KEY = "evaluations"
+"""It is "frequent" in a directory of 0.19 or earlier, whose runs evaluated more often."""
 _CONFIG_KEY = "config_format"
 _TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
 _STRIDED_STATISTICS = re.compile(r"0\.(\d|1[01])\.")
@@ -44,6 +46,7 @@ def upgrade_manifest(manifest: Manifest, source: object) -> None:
 def _complete(manifest: Manifest) -> None:
     manifest.setdefault(_CONFIG_KEY, 1)
     manifest[BACKWARD_KEY] = 0.0  # Its experiment cannot say so, since the cluster may be varied.
+    manifest[EVALUATIONS_KEY] = "frequent"
     manifest.pop("evaluation_version", None)
     seeds = manifest.get("seeds")
     if seeds and isinstance(seeds, list) and all(isinstance(seed, int) for seed in seeds):

@@ -149,7 +149,9 @@ class ReplicaSimulation(Simulation):
         """Evaluate the running replicas when `Simulation` asks, and apply the stop rule."""
         for replica in self._measure(self._running, final=final):
             rule, rows = self._should_stop, self._histories[replica]
-            self._evaluations.due = next_evaluation(self.experiment, self.evaluation, rows)
+            self._evaluations.due = next_evaluation(
+                self.experiment, self.evaluation, rows, is_frequent=self._evaluations.is_frequent
+            )
             if not final and rule is not None and rule(replica, rows):
                 self._finish(replica, "early", None)
         if not self._running:

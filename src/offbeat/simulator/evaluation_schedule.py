@@ -6,48 +6,64 @@ budget.
 
 The cost follows from the sizes of the model and the data, so the schedule is the same on every
 machine. Built-in problems, studies, runs that stop at an accuracy and the final runs of a
-comparison keep all their evaluations.
+comparison that ranks by time keep all their evaluations.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from ..experiments.experiment import Experiment
 from ..experiments.metrics import Metrics
 from ..training.evaluation import Evaluation
+from ..util.notices import Note, NoteKind
 
-MAX_RATIO = 3
-"""The most evaluated samples per trained sample. A gradient costs about three forward passes."""
 MIN_COUNT, USUAL_COUNT = 5, 30
 """The least and the usual number of evaluations after the start."""
-SMALL_WORK = 1.5e11
-"""The multiplications that one core performs in about two seconds."""
 
 
-def next_evaluation(experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics]) -> int:
+class Limits(NamedTuple):
+    """What the evaluations of a run may cost."""
+
+    ratio: int
+    """The most evaluated samples per trained sample."""
+    small_work: float
+    """The multiplications that they may take in any case. A core does about 7e10 in a second."""
+
+
+LIMITS = Limits(ratio=1, small_work=5e9)
+FREQUENT_LIMITS = Limits(ratio=3, small_work=1.5e11)
+"""The limits of saved work that began with them."""
+
+
+def next_evaluation(
+    experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics], *, is_frequent: bool
+) -> int:
     """Return the sample count at which the evaluation after `rows` is due."""
     budget, samples, cost = experiment.budget, rows[-1].samples, evaluation.samples
     due = samples + experiment.evaluation_interval
     if not evaluation.policy.adapts_schedule:
         return due
-    if (count := _reduced_count(experiment, evaluation, rows[-1])) is not None:
+    limits = FREQUENT_LIMITS if is_frequent else LIMITS
+    count = _reduced_count(experiment, evaluation, rows[-1], limits)
+    if count is not None:
         remaining = _expected_samples(experiment, rows[-1]) - samples
         due = max(due, samples + remaining / max(1, count + 1 - len(rows)))
     if budget.train_loss is not None:
         first = 2 * experiment.batch_size * experiment.cluster.workers
-        if not _is_small(evaluation):  # Wait until training has cost as much as an evaluation.
-            first = max(first, cost / MAX_RATIO)
+        if not _is_small(evaluation, limits):  # Wait until the run can afford an evaluation.
+            first = max(first, cost / limits.ratio)
         due = min(due, max(first, 2 * samples))
     may_end_anytime = budget.train_loss is not None or budget.seconds is not None
-    if may_end_anytime and len(rows) >= MIN_COUNT and not _is_small(evaluation):
-        due = max(due, (len(rows) + 2) * cost / MAX_RATIO)  # The next and the final one must fit.
+    if may_end_anytime and len(rows) >= MIN_COUNT and not _is_small(evaluation, limits):
+        due = max(due, (len(rows) + 2) * cost / limits.ratio)  # The next and the last one must fit.
     return math.ceil(due)
 
 
 def schedule_notes(
-    experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics]
+    experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics], *, is_frequent: bool
 ) -> list[str]:
     """Return a note if a run has fewer evaluations than usual."""
     if not rows:
@@ -56,11 +72,13 @@ def schedule_notes(
     trained = rows[-1].samples
     has_fewer = count < min(USUAL_COUNT, trained // experiment.evaluation_interval)
     may_be_reduced = has_fewer and evaluation.policy.adapts_schedule
-    if may_be_reduced and _reduced_count(experiment, evaluation, rows[-1]):
-        return [
+    limits = FREQUENT_LIMITS if is_frequent else LIMITS
+    if may_be_reduced and _reduced_count(experiment, evaluation, rows[-1], limits):
+        text = (
             f"evaluation: the curve has only {len(rows)} points, because each takes "
             f"{evaluation.samples:,} samples; set evaluate_every for more"
-        ]
+        )
+        return [Note(text, NoteKind.FEW_EVALUATIONS)]
     is_guessed = experiment.evaluate_every is None and experiment.sample_budget is None
     if is_guessed and count < USUAL_COUNT / 3 and trained >= USUAL_COUNT * experiment.batch_size:
         return [
@@ -70,16 +88,18 @@ def schedule_notes(
     return []
 
 
-def _is_small(evaluation: Evaluation) -> bool:
-    return not evaluation.exceeds(USUAL_COUNT * evaluation.samples, SMALL_WORK)
+def _is_small(evaluation: Evaluation, limits: Limits) -> bool:
+    return not evaluation.exceeds(USUAL_COUNT * evaluation.samples, limits.small_work)
 
 
-def _reduced_count(experiment: Experiment, evaluation: Evaluation, last: Metrics) -> int | None:
+def _reduced_count(
+    experiment: Experiment, evaluation: Evaluation, last: Metrics, limits: Limits
+) -> int | None:
     """Return the number of evaluations after the start, or None if the usual are affordable."""
     total = _expected_samples(experiment, last)
-    allowed = MAX_RATIO * total - evaluation.one_time_samples
+    allowed = limits.ratio * total - evaluation.one_time_samples
     count = max(MIN_COUNT, int(allowed / evaluation.samples) - 1)
-    is_usual = count >= total // experiment.evaluation_interval or _is_small(evaluation)
+    is_usual = count >= total // experiment.evaluation_interval or _is_small(evaluation, limits)
     return None if is_usual else count
 
 

@@ -89,6 +89,8 @@ class Evaluations:
         self.progress = progress
         self.due = simulation.experiment.evaluation_interval
         """The sample count from which the next evaluation is due."""
+        self.is_frequent = simulation.experiment._evaluations == "frequent"
+        """Whether `FREQUENT_LIMITS` apply. A checkpoint keeps its own value."""
         self.last_model: Tensor | None = simulation.setup.initial
         """The model (d,) that was evaluated last, unless it was dropped to save memory."""
         self.tracker = Tracker(simulation.setup, on_demand=on_demand)
@@ -153,7 +155,9 @@ class Evaluations:
         with setup.states.shown(may_edit=False) if experiment.track else nullcontext():
             row = self.tracker.extend(row, model, self._tracked(nodes, model))
         metrics.append(row)
-        self.due = next_evaluation(experiment, simulation.evaluation, metrics)
+        self.due = next_evaluation(
+            experiment, simulation.evaluation, metrics, is_frequent=self.is_frequent
+        )
         if target:
             self._budget.end(target)
         if self.progress is not None:

@@ -113,7 +113,9 @@ class Result:
         if has_continued and stop != "interrupted":
             notes += self._late_fault_notes()
         notes += self._overlap.notes
-        notes += schedule_notes(experiment, simulation.evaluation, rows)
+        notes += schedule_notes(
+            experiment, simulation.evaluation, rows, is_frequent=self._evaluations.is_frequent
+        )
         notes += schedule_length_notes(setup.schedule, rows[-1].samples if rows else 0)
         links = "unequal" if has_unequal_links(experiment.cluster) else "equal"
         notes += setting_notes(setup, rows, stop, links)

@@ -36,7 +36,7 @@ class Policy:
 def resolve_policy(experiment: Experiment) -> Policy:
     """Return the policy of an experiment."""
     is_own = is_own_problem(experiment.problem)
-    is_default = experiment.evaluate_every is None and experiment._evaluations == "auto"
+    is_default = experiment.evaluate_every is None and experiment._evaluations != "all"
     return Policy(
         adapts_schedule=is_own and is_default and experiment.budget.accuracy is None,
         adapts_evaluation=is_own,

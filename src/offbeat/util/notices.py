@@ -54,6 +54,7 @@ class NoteKind(StrEnum):
     UNFINISHED = "unfinished"
     """A comparison lacks runs. Every table, figure and answer repeats this note."""
     RESUMED = "resumed"
+    FEW_EVALUATIONS = "few evaluations"
     ESTIMATED_LOSS = "estimated loss"
     CHANGED_PROBLEM = "changed problem"
     PLAIN_CLASS = "plain class"

@@ -56,5 +56,8 @@ def _changes(task: FinalRun) -> str:
     if task.folder is not None:
         with suppress(ValueError):  # The run is missing or damaged.
             saved = read_run_config(task.folder)
-            return "; ".join(config_changes(saved, to_config(task.experiment)).values())
+            changes = "; ".join(config_changes(saved, to_config(task.experiment)).values())
+            if not changes and task.lacks_evaluations(task.folder):
+                return "the time to the target needs more evaluations"
+            return changes
     return ""

@@ -116,7 +116,7 @@ declare(
     "steps computed=_budget.completed last_gradient stop=_budget.stop "
     "last_model=_evaluations.last_model granted=_budget.begun refused=_budget.refused "
     "wakes=_wakes waiting_since=_waiting_since next_evaluation=_evaluations.due "
-    "loss_checks=_evaluations._loss_checks",
+    "loss_checks=_evaluations._loss_checks evaluates_frequently=_evaluations.is_frequent",
     callbacks="computed=_computed wake=_wake time_is_up=_time_is_up",
 )
 declare(Scheduler, "nodes tasks mailboxes receivers=_receivers next_id=_next_id")

@@ -1,0 +1,94 @@
+"""What the runs of a comparison or sweep evaluate, and how often."""
+
+import re
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from offbeat import Budget, Cluster, compare_methods, run_sweep
+from offbeat.compare.tuning.tasks import TuningRun
+from offbeat.methods import SGD
+from offbeat.problems import Split, Supervised
+from offbeat.runs.run import load_run
+from offbeat.simulator import evaluation_schedule
+
+X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
+TRAIN, TEST = (Split(part, part[:, :3].argmax(1)) for part in X.split(40))
+PROBLEM = Supervised(
+    model_factory=partial(nn.Linear, 4, 3),
+    train=TRAIN,
+    validation=TEST,
+    test=TEST,
+    loss_function=F.cross_entropy,
+    batch_size=4,
+)
+SETTINGS = {"cluster": Cluster(workers=1, backward=0), "budget": Budget(samples=240)}
+
+
+@pytest.fixture(autouse=True)
+def costly(monkeypatch):
+    for name in ("LIMITS", "FREQUENT_LIMITS"):
+        limits = getattr(evaluation_schedule, name)._replace(small_work=0)
+        monkeypatch.setattr(evaluation_schedule, name, limits)
+
+
+def compare(seeds=(0,), **settings):
+    return compare_methods(
+        [SGD()], PROBLEM, rates=[0.1], seeds=seeds, tuning_seeds=[9], **SETTINGS, **settings
+    )
+
+
+def points(comparison):
+    return [len(run.metrics) for run in comparison.entries[0].runs]
+
+
+def make_earlier(manifest):
+    manifest.write_text(re.sub(r"(?m)^format: \d+", "format: 1", manifest.read_text()))
+
+
+def test_final_runs_keep_every_evaluation_only_if_they_rank_by_time(tmp_path, capsys):
+    assert points(compare(directory=tmp_path)) == [6]
+    assert points(compare(directory=tmp_path, target=0.5)) == [31]
+    assert "the time to the target needs more evaluations" in capsys.readouterr().err
+    assert points(compare(directory=tmp_path, target=0.6)) == [31]
+    assert "replacing" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("target", "recorded"),
+    [(None, []), ("train_loss", ["train_loss", "learning_rate"])],
+)
+def test_a_trial_computes_only_what_selects_its_rate(monkeypatch, target, recorded):
+    rows = []
+    finish = TuningRun.finish
+
+    def record(self, outcome, folder):
+        rows.extend(outcome.run.metrics)
+        return finish(self, outcome, folder)
+
+    monkeypatch.setattr(TuningRun, "finish", record)
+    final = compare(target=target, track=["lr"]).entries[0].runs[0].metrics[-1]
+    assert len(rows) == 2
+    assert [name for name in ("train_loss", "learning_rate") if rows[-1].get(name) > 0] == recorded
+    assert final.train_loss > 0
+    assert final["learning_rate"] > 0
+
+
+def test_an_earlier_comparison_keeps_every_evaluation(tmp_path):
+    compare(directory=tmp_path)
+    make_earlier(tmp_path / "comparison.yaml")
+    assert points(compare([0, 1], directory=tmp_path))[1:] == [31]
+    assert points(compare([0, 1, 2], directory=tmp_path))[1:] == [31, 31]
+
+
+@pytest.mark.parametrize(("is_earlier", "expected"), [(False, 6), (True, 18)])
+def test_a_sweep_keeps_its_schedule(tmp_path, is_earlier, expected):
+    for seeds in ([0], [0, 1], [0, 1, 2]):
+        run_sweep(SGD(), PROBLEM, over={"seed": seeds}, directory=tmp_path, **SETTINGS)
+        if is_earlier and seeds == [0]:
+            make_earlier(tmp_path / "sweep.yaml")
+    cells = sorted(tmp_path.glob("cells/*seed*"))
+    assert [len(load_run(cell).metrics) for cell in cells] == [6, expected, expected]
