@@ -49,6 +49,7 @@ def tuned(problem, methods=None, **options):
         "budget": Budget(samples=160),
         "evaluate_every": 80,
         "seeds": [0],
+        "tune": "grid",
     }
     settings["target"] = "loss"
     return compare_methods(methods or [AsyncSGD()], problem, **settings | options)
@@ -146,13 +147,13 @@ def test_the_grid_descends_if_no_rate_trains_and_chance_selects_an_inner_one():
 @pytest.mark.parametrize("is_race", [False, True])
 def test_the_grid_ends_with_two_rounds_of_midpoints(is_race):
     search, seeds = default_search(list(HALF_DECADES)), [0, 1, 2]
-    search = as_race(search, 3, "loss") if is_race else search
+    search = as_race(search, 3) if is_race else search
     rounds = searched(search, lambda rate: {"loss": 0.1 + math.log(rate / 0.21) ** 2}, seeds)
     assert tried(search) == sorted([*HALF_DECADES, 0.17, 0.55, 0.13, 0.23])
     assert best_rate(search.trials) == 0.23
     assert [trial.seed for trial in search.trials if trial.rate == 0.23] == seeds
     assert is_race or (rounds[1:], len(search.trials)) == ([[0.17, 0.55], [0.13, 0.23]], 30)
-    assert len(search.trials) == (16 if is_race else search.fewest_trials(3))
+    assert len(search.trials) == search.fewest_trials(3) == (14 if is_race else 30)
 
 
 @pytest.mark.parametrize(
@@ -307,7 +308,7 @@ def test_the_command_ignores_the_optimizers_rate_only_with_rates(
     assert main([*line.split(), *rates, "--out", str(tmp_path / "out")]) == 0
     printed = capsys.readouterr()
     assert ("--optimizer.lr has no effect" in printed.err) == bool(rates)
-    assert ("SGD,0.001," in (tmp_path / "out/grid.csv").read_text()) != bool(rates)
+    assert ("SGD,0.003," in (tmp_path / "out/grid.csv").read_text()) != bool(rates)
     assert "SGD ends at test accuracy" in printed.out
 
 

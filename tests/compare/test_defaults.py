@@ -46,7 +46,6 @@ def test_a_target_selects_the_fastest_rate_instead_of_the_one_that_ends_best():
     [
         {"target": "loss", **SEARCH},
         {"target": TARGET, "tune": "none"},
-        {"target": TARGET, "tune": "race", **SEARCH},
         {"target": TARGET, "over": {"problem.batch_size": [2, 4]}, **SEARCH},
     ],
 )

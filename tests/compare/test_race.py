@@ -1,4 +1,4 @@
-"""A race gives further seeds only to the points that may win."""
+"""A race, the default search, gives further seeds only to the leader and the next lower rate."""
 
 import math
 from collections import Counter
@@ -7,68 +7,128 @@ import pytest
 
 import offbeat
 from offbeat.cli import main
-from offbeat.compare import Trial, best_rate
+from offbeat.compare import HALF_DECADES, Trial, best_rate
+from offbeat.compare.storage.directory import saved_manifest
 from offbeat.compare.tuning.race import as_race
 from offbeat.compare.tuning.search import HalfDecadeSearch, RateSearch
-from offbeat.methods import AsyncSGD
+from offbeat.methods import SGD
+from offbeat.migrations.grids import MARGIN_RACE_KEY, upgrade_manifest
 from offbeat.problems import LeastSquares
 from offbeat.util import progress
 
 
-def raced(results, field="loss", metric="accuracy", grid=None):
+def raced(results, field="loss", grid=None):
     """Return the winner and each rate's number of seeds, given its result on three seeds."""
-    race = as_race(grid or RateSearch(label="", space={"rate": list(results)}), 3, metric)
+    race = as_race(grid or RateSearch(label="", space={"rate": list(results)}), 3)
     for proposed in race.rounds():
         for values in proposed:
-            (seed,) = race.next_seeds(values, range(3))
-            result = {"loss": 1.0, field: results[values["rate"]][seed]}
-            race.trials.append(Trial(label="", rate=values["rate"], seed=seed, **result))
+            for seed in race.next_seeds(values, range(3)):
+                result = {"loss": 1.0, field: results[values["rate"]][seed]}
+                race.trials.append(Trial(label="", rate=values["rate"], seed=seed, **result))
     assert best_rate(race.trials) in (race.selected["rate"], None)
     return best_rate(race.trials), Counter(trial.rate for trial in race.trials)
 
 
-@pytest.mark.parametrize(
-    ("field", "metric", "values"),
-    [
-        ("accuracy", "accuracy", [0.9, 0.88, 0.87]),
-        ("value", "worker_accuracy", [0.9, 0.88, 0.87]),
-        ("value", "bleu", [10, 8, 7.9]),
-        ("loss", "accuracy", [1, 1.2, 1.21]),
-        ("loss", "accuracy", [-1, -0.8, -0.79]),
-    ],
-)
-def test_the_margin_is_a_fifth_of_the_error_rate_or_the_magnitude(field, metric, values):
-    results = {rate: [value] * 3 for rate, value in enumerate(values, 1)}
-    assert raced(results, field, metric) == (1, {1: 3, 2: 3, 3: 1})
+def compare(**options):
+    settings = {"budget": offbeat.Budget(samples=32), "evaluate_every": 32, "seeds": [0]}
+    settings["cluster"] = offbeat.Cluster(workers=1)
+    problem = LeastSquares(dimension=2, batch_size=4)
+    return offbeat.compare_methods([SGD()], problem, **settings | options)
 
 
-def test_a_point_rejoins_if_the_leader_falls_back_but_not_after_a_failure():
-    assert raced({1: [2, 2, 2], 2: [1, 9, 0], 3: [math.inf, 0, 0]}) == (1, {1: 3, 2: 2, 3: 1})
+def trials(comparison):
+    return [(trial.rate, trial.seed) for trial in comparison.entries[0].trials]
+
+
+def saved_runs(directory):
+    return {file: file.stat().st_mtime_ns for file in directory.rglob("*.json")}
+
+
+def test_the_leader_and_the_next_lower_stable_rate_get_the_other_seeds():
+    assert raced({1: [4], 2: [3] * 3, 3: [1] * 3, 4: [1.01]}) == (3, {1: 1, 2: 3, 3: 3, 4: 1})
+    assert raced({1: [4] * 3, 2: [math.inf], 3: [1] * 3}) == (3, {1: 3, 2: 1, 3: 3})
+
+
+def test_a_leader_that_falls_back_or_fails_is_replaced():
+    assert raced({1: [1, 9, 9], 2: [3] * 3, 3: [2] * 3, 4: [4]}) == (3, {1: 3, 2: 3, 3: 3, 4: 1})
     assert raced({1: [2, 2, 2], 2: [1, 1, math.nan]}) == (1, {1: 3, 2: 3})
-    assert raced({1: [math.inf], 2: [1, math.inf]}) == (None, {1: 1, 2: 2})
+    assert raced({1: [math.inf], 2: [1, math.inf, 1]}) == (None, {1: 1, 2: 3})
+
+
+def test_a_timed_race_ranks_by_the_share_of_seeds_that_reach_the_target():
+    field = "seconds_to_target"
+    assert raced({1: [1, None, 1], 2: [5, 5, 5], 3: [9]}, field) == (2, {1: 3, 2: 3, 3: 1})
+    assert raced({1: [7, None, None], 2: [None]}, field) == (1, {1: 3, 2: 1})
 
 
 @pytest.mark.parametrize(("kind", "added"), [(RateSearch, 9), (HalfDecadeSearch, 10)])
-def test_the_grid_grows_after_any_round_up_to_its_limit(kind, added):
+def test_the_grid_grows_for_a_late_leader_up_to_its_limit(kind, added):
     grid = kind(label="", space={"rate": [0.3, 1.0, 3.0]}, extend=1)
-    results = {0.3: [9], 1: [1, 9], 3: [2, 2, 2], added: [0.5] * 3}
-    assert raced(results, grid=grid) == (added, {0.3: 1, 1: 2, 3: 2, added: 3})
+    results = {0.3: [9] * 3, 1: [1, 9, 9], 3: [2] * 3, added: [0.5] * 3}
+    assert raced(results, grid=grid) == (added, {0.3: 3, 1: 3, 3: 3, added: 3})
 
 
-@pytest.mark.parametrize(("rates", "runs"), [([1e-4, 0.1], 5), ([1e-5, 1e-4], 7), ([1e30], 1)])
+@pytest.mark.parametrize(("rates", "runs"), [([1e-4, 0.1], 7), ([1e30], 1)])
 def test_the_progress_bar_ends_at_its_total(rates, runs):
     shown = []
     counter = progress.Counter(lambda fraction, _: shown.append(fraction), 0, "run", log=False)
-    options = {"budget": offbeat.Budget(samples=64), "evaluate_every": 64, "progress": counter}
-    problem = LeastSquares(dimension=2, batch_size=4)
-    offbeat.compare_methods([AsyncSGD()], problem, tune="race", rates=rates, seeds=[0], **options)
+    compare(tune="race", rates=rates, progress=counter)
     assert (counter.total, shown[-1]) == (runs, 1)
 
 
-@pytest.mark.parametrize("other", [{"tune_for": "time"}, {"early_stopping": True}])
-def test_a_race_needs_the_final_values_of_whole_runs(other):
-    with pytest.raises(ValueError, match="when tune is race"):
-        offbeat.compare_methods([AsyncSGD()], tune="race", **other)
+@pytest.mark.parametrize(
+    ("options", "tune", "tune_for", "rates"),
+    [
+        ({}, "race", "final", (0.03, 0.1, 0.3)),
+        ({"target": "loss=1000"}, "race", "time", (0.03, 0.1, 0.3)),
+        ({"rates": [0.1]}, "grid", "final", (0.1,)),
+        ({"early_stopping": True}, "grid", "final", HALF_DECADES),
+    ],
+)
+def test_the_default_search_follows_the_arguments(options, tune, tune_for, rates, tmp_path):
+    assert compare(directory=tmp_path, extend=0, tuning_seeds=[7], **options).rates == rates
+    saved = saved_manifest(tmp_path)
+    assert (saved["tune"], saved["tune_for"]) == (tune, tune_for)
+
+
+@pytest.mark.parametrize("search", [{"tune": "grid"}, {"tune": "race", "rates": [0.01, 0.1]}, {}])
+def test_a_directory_keeps_its_search(search, tmp_path):
+    first = compare(directory=tmp_path, tuning_seeds=[7, 8], **search)
+    runs = saved_runs(tmp_path)
+    for rates in (search.get("rates"), first.rates):
+        assert trials(compare(directory=tmp_path, rates=rates)) == trials(first)
+    assert saved_runs(tmp_path) == runs
+
+
+def test_a_saved_race_continues_as_a_grid_on_rates_that_include_its_selection(tmp_path):
+    rates = [1e-4, compare(directory=tmp_path, tuning_seeds=[7, 8]).entries[0].rate]
+    with pytest.raises(ValueError, match="pass rates that include"):
+        compare(directory=tmp_path, rates=[1e-4])
+    with pytest.raises(ValueError, match="tune was race"):
+        compare(directory=tmp_path, tune="grid")
+    expected = [(rate, seed) for rate in rates for seed in (7, 8)]
+    assert trials(compare(directory=tmp_path, rates=rates)) == expected
+    assert saved_manifest(tmp_path)["tune"] == "grid"
+
+
+def test_a_race_of_an_earlier_release_repeats_its_trials(tmp_path):
+    # The earlier rule tried the whole grid if all rates scored alike.
+    first = compare(directory=tmp_path, tune="grid", tuning_seeds=[7, 8])
+    earlier = {"format": 1, "tune": "race"}
+    upgrade_manifest(earlier, "comparison.yaml")
+    assert earlier[MARGIN_RACE_KEY]
+    path, runs = tmp_path / "comparison.yaml", saved_runs(tmp_path)
+    path.write_text(path.read_text().replace("tune: grid", f"tune: race\n{MARGIN_RACE_KEY}: true"))
+    again = compare(directory=tmp_path)
+    assert (trials(again), again.table()) == (trials(first), first.table())
+    assert saved_runs(tmp_path) == runs
+    with pytest.raises(ValueError, match="cannot take another value of extend"):
+        compare(directory=tmp_path, extend=9)
+
+
+def test_a_race_cannot_stop_trials_early():
+    with pytest.raises(ValueError, match="when tune is race; set tune to grid"):
+        compare(tune="race", early_stopping=True)
 
 
 @pytest.mark.linux

@@ -146,7 +146,6 @@ def test_the_advised_rates_refine_each_row_and_keep_its_neighbors():
     ("request_changes", "remedy"),
     [
         ({}, "Finer rates would help more than seeds: try rates=["),
-        ({"is_race": True}, "Finer rates, in a new directory, would"),
         ({"is_sampled": True}, "More trials, in a new directory, would"),
     ],
 )

@@ -10,17 +10,20 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..experiments.description import learning_rate
+from ..migrations.grids import MARGIN_RACE_KEY
 from ..results.ranking.results import Tune
 from ..results.rows.settings import Candidate, Space, equal_grids
 from ..training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
-from .storage.directory import GRID_VERSION, grid_version_of, is_starting_grid, saved_manifest
+from .storage.directory import GRID_VERSION, began_with, grid_version_of, saved_manifest
 from .tuning.search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
 
 DEFAULT_EXTENSIONS = 8
 """How many times the default grid may grow."""
 DEFAULT_EXTRA_RATES = 6
 """How many learning rates may be added to a given grid if the optimizer varies."""
+RACE_START = slice(1, 4)
+"""The part of the default grid with which a race starts."""
 REFINEMENTS = 2
 """The rounds of midpoints that end the default grid. They reduce its steps to about 1.33."""
 
@@ -94,10 +97,14 @@ def choose_grids(
     """
     saved = saved_manifest(directory)
     given = HALF_DECADES if rates is None else sorted(set(rates))
-    is_default = rates is None or (tune == "grid" and is_starting_grid(given, saved))
+    is_margin_race = tune == "race" and MARGIN_RACE_KEY in saved
+    start = RACE_START if tune == "race" and not is_margin_race else slice(None)
+    tune = "grid" if tune == "race" else tune
+    is_one_grid = len(given) == len(HALF_DECADES[start])  # The union of several grids is longer.
+    is_default = rates is None or (tune == "grid" and is_one_grid and began_with(given, saved))
     version = grid_version_of(directory) if is_default and tune != "none" else 0
     rates_of = {
-        name: default_rates(row.experiment, tune) if version and rates is None else given
+        name: default_rates(row.experiment, tune)[start] if version and rates is None else given
         for name, row in rows.items()
     }
     if tune != "none":
@@ -116,13 +123,14 @@ def choose_grids(
         for name, row in rows.items()
         if version > 1 and overrides_learning_rate(row.experiment.schedule)
     }
+    new_version = GRID_VERSION if rates is None else 0
     return Grids(
         tune=tune,
         rates_of=rates_of,
         extend=extend,
         version=version,
         untunable=untunable,
-        is_kept=tune == "grid" and version != (GRID_VERSION if rates is None else 0),
+        is_kept=is_margin_race or (tune == "grid" and version != new_version),
     )
 
 

@@ -79,7 +79,7 @@ class ComparisonRunner:
         )
         if options.tune != "race":
             return searches
-        return {n: as_race(s, len(seeds.trials), plan.goal.metric) for n, s in searches.items()}
+        return {name: as_race(search, len(seeds.trials)) for name, search in searches.items()}
 
     def open_directory(self, locked: ExitStack) -> None:
         """Create or resume the plan's directory, which stays locked until `locked` closes."""
@@ -135,7 +135,6 @@ class ComparisonRunner:
         request = Request(
             metric=goal.metric,
             timed_for=goal.describe("validation") if plan.timed else "",
-            is_race=tune == "race",
             is_sampled=tune == "optuna",
             is_inherited=plan.is_inherited,
         )

@@ -51,12 +51,12 @@ class Score:
 
     Args:
         failed: the number of seeds that diverged or failed.
-        missed: the number of seeds without a finite cost, such as those that missed a target.
+        missed: the number or share of seeds without a finite cost, as when they miss a target.
         costs: the mean cost of the other seeds, if there are any, followed by tie-breakers.
     """
 
     failed: int
-    missed: int
+    missed: float
     costs: tuple[float, ...]
 
     @classmethod
@@ -81,7 +81,7 @@ class Search:
     Args:
         space: the values of each setting. A range requires `samples`.
         samples: the number of TPE trials; None tries the whole grid.
-        extend: how many times a list may be continued geometrically past a best value at its end.
+        extend: how many more times a list may be continued past a best value at its end.
         refinements: how many last rounds of a grid try the midpoints around the best rate.
         rate: the setting that is refined, normally the learning rate.
         seed: the seed of the TPE sampler.
@@ -148,11 +148,7 @@ class Search:
             yield from self._descend() if self.coordinates else self._sample()
             return
         yield self._untried_grid()
-        for _ in range(self.extend):
-            self.extend_lists()
-            if not (untried := self._untried_grid()):
-                break
-            yield untried
+        yield from self._grow()
         for _ in range(self.refinements):
             yield self.midpoints()
 
@@ -193,6 +189,16 @@ class Search:
         rows = itertools.product(*self._lists.values())
         grid = (dict(zip(self.space, row, strict=True)) for row in rows)
         return [values for values in grid if repr(values) not in tried]
+
+    def _grow(self) -> Iterator[list[Values]]:
+        """Yield the points that each extension adds, until none is needed or allowed."""
+        while self.extend > 0:
+            self.extend_lists()
+            untried = self._untried_grid()
+            if not untried:
+                return
+            self.extend -= 1
+            yield untried
 
     def _descend(self) -> Iterator[list[Values]]:
         """Start from the middle of each list, and step along one at a time while that helps."""

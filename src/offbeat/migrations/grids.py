@@ -23,6 +23,8 @@ BACKWARD_KEY = "default_backward"
 """The `cluster.backward` of the runs that set none, in a directory of 0.19 or earlier."""
 EVALUATIONS_KEY = "evaluations"
 """It is "frequent" in a directory of 0.19 or earlier, whose runs evaluated more often."""
+MARGIN_RACE_KEY = "margin_race"
+"""Marks a race of 0.19 or earlier. It began with six rates, and kept all near the leader."""
 _CONFIG_KEY = "config_format"
 _TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
 _STRIDED_STATISTICS = re.compile(r"0\.(\d|1[01])\.")
@@ -48,6 +50,8 @@ def _complete(manifest: Manifest) -> None:
     manifest[BACKWARD_KEY] = 0.0  # Its experiment cannot say so, since the cluster may be varied.
     manifest[EVALUATIONS_KEY] = "frequent"
     manifest.pop("evaluation_version", None)
+    if manifest.get("tune") == "race":
+        manifest[MARGIN_RACE_KEY] = True
     seeds = manifest.get("seeds")
     if seeds and isinstance(seeds, list) and all(isinstance(seed, int) for seed in seeds):
         # Up to release 0.11, a comparison's tuning seeds followed from its final seeds.

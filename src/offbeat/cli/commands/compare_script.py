@@ -104,7 +104,7 @@ def compare_script(
         methods = comparison.with_balanced_variants(methods)
     seeds = parse_numbers("--seeds", parsed.seeds, int)
     rates = () if parsed.rates is None else parse_numbers("--rates", parsed.rates, float)
-    tune = parsed.tune if "{lr}" in parsed.script else "none"
+    tune = (parsed.tune or "grid") if "{lr}" in parsed.script else "none"
     extend: Any = parsed.extend or 0
     settings = {"trials": parsed.trials, "extend": extend, "seed": seeds[0]}
     with (

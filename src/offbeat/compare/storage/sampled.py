@@ -1,4 +1,7 @@
-"""Keep the points that Optuna sampled, since another version of it proposes others."""
+"""Keep the points of a search that may not propose them again.
+
+Another version of Optuna samples other points, and an earlier race followed another rule.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from ...grid.search import Values
+from ...migrations.grids import MARGIN_RACE_KEY
 from ...results.ranking.results import Entry
 from ...results.reading.comparison_files import entries_from_tables
 from ...results.rows.settings import settings_as_text
@@ -19,8 +23,12 @@ def keep_sampled_points(plan: Plan, searches: Mapping[str, RateSearch]) -> None:
 
     They are copied from the tables to the manifest, as a call may leave a row out of the tables.
     """
-    if plan.directory is None or not plan.manifest or plan.manifest["tune"] != "optuna":
+    if plan.directory is None or not plan.manifest:
         return
+    is_race = plan.manifest["tune"] == "race" and MARGIN_RACE_KEY in plan.manifest
+    if not is_race and plan.manifest["tune"] != "optuna":
+        return
+    seeds = plan.tuning_seeds.trials if is_race else plan.tuning_seeds.trials[:1]
     shown: dict[str, Entry] = {}
     with suppress(ValueError):  # The tables are damaged.
         entries = entries_from_tables(plan.directory).values()
@@ -29,10 +37,10 @@ def keep_sampled_points(plan: Plan, searches: Mapping[str, RateSearch]) -> None:
     for row in plan.manifest["rows"]:
         entry = shown.get(row["name"])
         if entry and entry.rate is not None:
-            trials = (each for each in entry.trials if each.seed == plan.tuning_seeds.trials[0])
+            trials = (each for each in entry.trials if each.seed in seeds)
             row["sampled"] = [{"rate": each.rate, **dict(each.settings)} for each in trials]
         search = searches.get(row["name"])
-        if search and len(row.get("sampled", ())) == search.size:
+        if search and "sampled" in row and (is_race or len(row["sampled"]) == search.size):
             search.points = [_values_of(point, search.space) for point in row["sampled"]]
 
 

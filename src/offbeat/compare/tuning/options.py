@@ -15,7 +15,7 @@ from ...util.numeric import as_number, convert_numbers
 
 @dataclass(frozen=True, kw_only=True)
 class SearchOptions:
-    """The fields have the names of the arguments, and their defaults without a target."""
+    """The fields have the names of the arguments, and the defaults that they have with `tuned`."""
 
     rates: Sequence[float] | None = None
     over: Mapping[str, Sequence[Any]] | None = None
@@ -27,13 +27,6 @@ class SearchOptions:
     early_stopping: bool = False
 
     def __post_init__(self) -> None:
-        if isinstance(self.rates, Mapping):
-            raise ValueError(
-                "rates is a dict, but all rows search the same list; to give each row the rate "
-                "that an earlier comparison selected, pass tuned=comparison"
-            )
-        if self.rates is not None:
-            object.__setattr__(self, "rates", list(map(as_number, self.rates)))
         convert_numbers(self)
         if self.trials < 1:
             raise ValueError(f"trials is {self.trials}; it must be at least 1")
@@ -57,26 +50,41 @@ class SearchOptions:
         tune, tune_for = self.tune, self.tune_for
         if tune not in ("grid", "race", "optuna", "none"):
             raise ValueError(f"tune is {tune!r:.200}; choose from grid, race, optuna, none")
-        if tune == "race" and self.timed:
-            raise ValueError("cannot tune for time when tune is race; use grid or optuna")
         if tune == "race" and self.early_stopping:
-            raise ValueError("cannot use early_stopping when tune is race; remove one of them")
+            raise ValueError("cannot use early_stopping when tune is race; set tune to grid")
         if tune_for not in ("final", "time"):
             raise ValueError(f"tune_for is {tune_for!r:.200}; choose from final, time")
         if self.timed and tune == "none":
-            raise ValueError("cannot tune for time when tune is none; use grid or optuna")
+            raise ValueError("cannot tune for time when tune is none; use race, grid or optuna")
         if self.timed and math.isnan(goal.value):
             raise ValueError(f"tuning for time requires a target value; use {goal.metric}=VALUE")
         if self.over and tune == "none":
             name = next(iter(self.over))
-            raise ValueError(f"cannot tune {name} when tune is none; use grid or optuna")
+            raise ValueError(f"cannot tune {name} when tune is none; use race, grid or optuna")
+
+
+def listed_rates(rates: Sequence[float] | None) -> list[float] | None:
+    """Return the argument `rates` as Python numbers."""
+    if isinstance(rates, Mapping):
+        raise ValueError(
+            "rates is a dict, but all rows search the same list; to give each row the rate that an "
+            "earlier comparison selected, pass tuned=comparison"
+        )
+    return None if rates is None else list(map(as_number, rates))
+
+
+def default_tune(rates: Sequence[float] | None, saved: Mapping[str, Any]) -> Tune:
+    """Return the search of a call that names none. A `saved` grid or race keeps its own."""
+    if rates is None:
+        return "grid" if saved.get("tune") == "grid" else "race"
+    return "race" if saved.get("tune") == "race" and {*rates} == {*saved["rates"]} else "grid"
 
 
 def default_tune_for(
     target: float | str | None, tune: Tune, over: Mapping[str, Any] | None, saved: Mapping[str, Any]
 ) -> TuneFor:
     """Return what a `saved` comparison tuned for, or else what ranks, if it can be tuned for."""
-    if tune in ("race", "none") or BATCH_SIZE in (over or ()):
+    if tune == "none" or BATCH_SIZE in (over or ()):
         return "final"
     if saved:
         return saved.get("tune_for", "final")

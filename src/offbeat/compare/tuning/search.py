@@ -171,22 +171,22 @@ def score_rate(trials: Sequence[Trial]) -> Score:
     return Score.of(times, failed, (metric_cost, loss, trials[0].rate))
 
 
+def rank_point(trials: Sequence[Trial]) -> Score:
+    """Like `score_rate`, but with the share of missed seeds, since points may differ in seeds."""
+    score = score_rate(trials)
+    return replace(score, missed=score.missed / len(trials))
+
+
 def best_rate(trials: Iterable[Trial]) -> float | None:
     """Return the learning rate with the best mean score over seeds, or None if all failed.
 
-    If the trials record a time to target, the learning rate that reaches the target with the most
-    seeds wins, then the fastest. Remaining ties go to the lower learning rate.
+    If the trials record a time to target, the learning rate that reaches the target with the
+    largest share of its seeds wins, then the fastest. Remaining ties go to the lower learning rate.
     """
     return None if (best := best_trial(trials)) is None else best.rate
 
 
 def best_trial(trials: Iterable[Trial]) -> Trial | None:
     """Like `best_rate`, but return one trial with the best learning rate and other settings."""
-
-    def rank(point: Sequence[Trial]) -> Score:
-        # Count the seeds that reached the target, since the points of a race have unequally many.
-        score = score_rate(point)
-        return replace(score, missed=score.missed - len(point))
-
     usable = [point for point in trials_by_point(trials) if not score_rate(point).failed]
-    return min(usable, key=rank)[0] if usable else None
+    return min(usable, key=rank_point)[0] if usable else None

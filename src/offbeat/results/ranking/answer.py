@@ -109,12 +109,11 @@ class Standings:
             return []
         if any(BATCH_SIZE in entry.tuned for entry in self.table.entries):
             return ["The settings were tuned for the final value, not for the time to the target"]
-        is_race = any(entry._record.request.is_race for entry in self.table.entries)
-        change = "tune to grid and tune_for to time" if is_race else "tune_for to time"
         note = with_advice(
             "The learning rates were tuned for the final value, so these times may be longer than "
             "necessary",
-            f"in a new directory, set {change}, with a target that is also reached in validation",
+            "in a new directory, set tune_for to time, with a target that is also reached in "
+            "validation",
         )
         return [note]
 

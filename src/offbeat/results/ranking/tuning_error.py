@@ -83,8 +83,7 @@ def tuning_advice(effects: Iterable[Effect], entries: Sequence[Entry]) -> list[s
     has_settings = any(trial.settings for entry in entries for trial in entry.trials)
     if any(request.is_sampled for request in requests):
         return ["More trials, in a new directory, would help more than seeds"]
-    needs_directory = has_settings or any(request.is_race for request in requests)
-    where = ", in a new directory," if needs_directory else ""
+    where = ", in a new directory," if has_settings else ""
     return [f"Finer rates{where} would help more than seeds: try rates={_finer_rates(entries)}"]
 
 

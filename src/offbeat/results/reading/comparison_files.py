@@ -48,7 +48,6 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     request = Request(
         metric=goal.metric,
         timed_for=goal.describe("validation") if manifest.get("tune_for") == "time" else "",
-        is_race=manifest.get("tune") == "race",
         is_sampled=manifest.get("tune") == "optuna",
         is_inherited="tuned" in manifest,
         first_seed=seeds[0] if seeds and isinstance(seeds, list) else None,

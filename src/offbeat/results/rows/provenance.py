@@ -24,7 +24,6 @@ class Request:
 
     metric: str = ""
     timed_for: str = ""
-    is_race: bool = False
     is_sampled: bool = False
     is_inherited: bool = False
     first_seed: int | None = None
