@@ -14,6 +14,7 @@ from offbeat.compression import Half
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
 from offbeat.optim import LARS
+from offbeat.problems import Split, Supervised
 from offbeat.replicas import execute, group_experiments, grouping, simulate_group
 from offbeat.replicas.model import StackedModel, _uses_cross_entropy
 from offbeat.simulator.simulation import Simulation
@@ -67,6 +68,36 @@ def test_problems_from_a_function_are_compared_by_its_arguments(pytestconfig):
 def test_only_the_default_cross_entropy_module_takes_the_fast_path(options):
     task = problem(loss=nn.CrossEntropyLoss(**options))
     assert _uses_cross_entropy(task) == (not options)
+
+
+class Wide(nn.Module):
+    def __init__(self, width):
+        super().__init__()
+        self.hidden = nn.Linear(784, width)
+        self.out = nn.Linear(width, 10)
+
+    def forward(self, inputs):
+        return self.out(F.relu(self.hidden(inputs)))
+
+
+def wide_sequential(width):
+    return nn.Sequential(nn.Linear(784, width), nn.ReLU(), nn.Linear(width, 10))
+
+
+@pytest.mark.parametrize(
+    ("model", "width", "groups"),
+    [(Wide, 64, [[0, 1]]), (Wide, 128, [[0], [1]]), (wide_sequential, 128, [[0, 1]])],
+)
+def test_a_large_model_has_replicas_only_if_it_needs_no_vmap(model, width, groups):
+    data = Split(torch.rand(48, 784), torch.arange(48) % 10)
+    task = Supervised(
+        model_factory=partial(model, width),
+        train=data,
+        test=data,
+        loss_function=F.cross_entropy,
+        batch_size=4,
+    )
+    assert group_experiments([replace(each, problem=task) for each in groupable()]) == groups
 
 
 def test_large_groups_are_split_evenly(monkeypatch):

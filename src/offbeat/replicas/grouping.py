@@ -20,6 +20,7 @@ from ..cluster import Cluster
 from ..compression import Compressor
 from ..core.method import Method
 from ..experiments.experiment import Experiment, OptimizerClass
+from ..experiments.identity.inputs import is_own_problem
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
@@ -62,7 +63,8 @@ def group_experiments(experiments: Sequence[Experiment]) -> list[list[int]]:
     for members in candidates.values():
         first, limit = experiments[members[0]], 1
         if len(members) > 1:
-            if (problem := hashable(first.problem)) not in bytes_by_problem:
+            problem = hashable(first.problem), first.device
+            if problem not in bytes_by_problem:
                 bytes_by_problem[problem] = _replica_bytes(first)
             if (sizes := bytes_by_problem[problem]) is not None:
                 limit = _replica_limit(*sizes, first.cluster.workers)
@@ -150,7 +152,14 @@ def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
                 device="cpu",
                 threads=1,
             )
-            return size, StackedModel(ExperimentSetup(alone, defer_conv=False)).working_bytes
+            setup = ExperimentSetup(alone, defer_conv=False)
+            model = StackedModel(setup)
+            # As in a single run, `vmap` slows down a large model on the CPU.
+            is_large = setup.initial.numel() > setup.policy.max_vmap_parameters
+            is_on_cpu = experiment.device.startswith("cpu")
+            if is_large and is_on_cpu and model.layers is None and is_own_problem(alone.problem):
+                raise ValueError("the model has too many parameters to gain from vmap")
+            return size, model.working_bytes
     except Exception as error:  # If the problem itself is invalid, each run reports that.
         _log.info("%s runs without replicas: %s", type(experiment.problem).__name__, error)
         return None
