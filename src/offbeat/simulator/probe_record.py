@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import NamedTuple
 
 from ..experiments.experiment import Experiment
@@ -45,6 +46,22 @@ def swept_variant(experiment: Experiment, values: Mapping[str, str]) -> Variant:
     return Variant(experiment, name, numbers)
 
 
+def earlier_variants(record: InputRecord, variants: Sequence[Variant]) -> list[Variant]:
+    """Return the variants that a sweep over more or fewer settings probed under other names."""
+    names = {(variant.name, *variant.numbers) for variant in variants}
+    found: list[Variant] = []
+    for old in record.get("probes", ()):
+        if (old["name"], *old["numbers"]) not in names:
+            related = (each for each in variants if _are_nested(each.name, old["name"]))
+            found += islice(filter(None, (_rebuilt(old, each) for each in related)), 1)
+    return found
+
+
+def _are_nested(*names: str) -> bool:
+    one, other = (set(name.split(", ")) - {""} for name in names)
+    return one <= other or other <= one
+
+
 def record_with_probe(experiment: Experiment) -> InputRecord:
     """Return the record of inputs of a single run, with its probe."""
     return check_probes(record_inputs([experiment]), [Variant(experiment)])[0]
@@ -63,7 +80,10 @@ def check_probes(
     probes: list[_SavedProbe] = list(record.get("probes", ()))
     for name, members in by_name.items():
         saved = [old for old in probes if old["name"] == name]
-        for experiment, _, numbers in _probed_before(saved, members) or members[:1]:
+        probed = _probed_before(saved, members)
+        if all(each.numbers.keys() != members[0].numbers.keys() for each in probed):
+            probed.append(members[0])
+        for experiment, _, numbers in probed:
             settings = _checksum(experiment)
             with keeping_variables(experiment):
                 now = probe(experiment)
@@ -92,15 +112,20 @@ def _probed_before(saved: Sequence[_SavedProbe], members: Sequence[Variant]) -> 
     for old in saved:
         numbers = old["numbers"]
         variant = next((member for member in members if member.numbers == numbers), None)
-        if variant is None:
-            with suppress(TypeError, ValueError):  # They do not suit this call's other values.
-                changes = {key: json.loads(text) for key, text in numbers.items()}
-                rebuilt = replaced(members[0].experiment, changes)
-                if _checksum(rebuilt) == old["settings"]:
-                    variant = Variant(rebuilt, old["name"], numbers)
+        variant = variant or _rebuilt(old, members[0])
         if variant is not None:
             found[repr(numbers)] = variant
     return list(found.values())
+
+
+def _rebuilt(old: _SavedProbe, variant: Variant) -> Variant | None:
+    """Return the variant of a saved probe, if it differs from this one only in its numbers."""
+    with suppress(TypeError, ValueError):  # They do not suit this call's other values.
+        changes = {key: json.loads(text) for key, text in old["numbers"].items()}
+        rebuilt = replaced(variant.experiment, changes)
+        if _checksum(rebuilt) == old["settings"]:
+            return Variant(rebuilt, old["name"], old["numbers"])
+    return None
 
 
 def _checksum(experiment: Experiment) -> int:

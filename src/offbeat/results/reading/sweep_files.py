@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -10,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeGuard
 
 from ...experiments.description import Description, describe_saved
-from ...grid.cell_names import MANIFEST, saved_values
+from ...grid.cell_names import LINKS_KEY, MANIFEST, current_cells, saved_values
 from ...grid.manifest import read_flat
 from ...grid.storage import CELLS_FOLDER, read_result
 from ...migrations.grids import table_encoding
@@ -60,7 +59,9 @@ def load_sweep(sweep: Rows | Path | str) -> Rows:
         for row in _read_rows(directory / "sweep.csv", swept)
     )
     split = manifest.get("experiment.evaluate_on", "test")
-    rows._display = replace(rows._display, split=split, is_real=bool(manifest.get("real")))
+    is_real = bool(manifest.get("real"))
+    links = manifest.get(LINKS_KEY, ())
+    rows._display = replace(rows._display, split=split, is_real=is_real, links=links)
     # Ignore unreadable cell folders here, since only the captions need them.
     with suppress(KeyError, OSError, TypeError, ValueError):
         rows.describe(lambda row: _describe_cell(cells / row.cell))
@@ -99,7 +100,7 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
     except ValueError:
         rows = []  # The check below reports an unreadable table as changed.
     combinations = sorted(tuple(row.values.values()) for row in rows)
-    if combinations != sorted(itertools.product(*swept.values())):
+    if combinations != sorted(tuple(cell.values()) for cell in current_cells(path.parent).values()):
         raise ValueError(f"{path} was changed, or the sweep is unfinished; repeat its command")
     return rows
 

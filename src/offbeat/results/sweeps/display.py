@@ -9,6 +9,7 @@ from functools import cached_property
 from ...charts.model import Chart, Exhibits, Kind, Panel, Table
 from ...charts.summary import Summary, format_alike
 from ...experiments.work import EQUAL_TIME_NOTE, Work, untimed_differences
+from ...grid.cell_names import Links, followers
 from ...runs.curves import PERCENT_METRICS, metric_label
 from ...runs.naming import setting_label, value_words
 from ...util.errors import failure_of
@@ -40,6 +41,7 @@ class Display:
 
     Args:
         fixed: the settings that charts omit, since one value of each was chosen.
+        links: the settings that change together. Only the first of each group is an axis.
         training: sentences on the optimizer, batch size and schedule.
         time_to_stop: if the budget stops at an accuracy, what ranks: "seconds" or "epoch".
         works: what the gradients of each simulated cell compute. Real times include that work.
@@ -48,6 +50,7 @@ class Display:
     rows: Sequence[Row]
     selection: Selection = field(default_factory=Selection)
     fixed: Collection[str] = ()
+    links: Links = ()
     split: str = ""
     setup: str = ""
     rates: str = ""
@@ -59,8 +62,18 @@ class Display:
 
     @property
     def varied(self) -> list[str]:
-        """The settings, without the seed and the tuned ones."""
-        return [name for name in self.rows[0].values if name not in (SEED, *self.selection.tuned)]
+        """The settings, without the seed, the tuned ones and those that follow another."""
+        others = (SEED, *self.selection.tuned, *followers(self.links))
+        return [name for name in self.rows[0].values if name not in others]
+
+    @property
+    def link_notes(self) -> list[str]:
+        """Sentences that give the values of the linked settings."""
+        notes: list[str] = []
+        for link in self.links:
+            values = (f"({', '.join(texts)})" for texts in grouped(self.rows, link))
+            notes.append(f"Linked ({', '.join(map(setting_label, link))}): {', '.join(values)}.")
+        return notes
 
     @cached_property
     def groups(self) -> dict[tuple[str, ...], Group]:
@@ -71,8 +84,9 @@ class Display:
     @cached_property
     def shown(self) -> Sequence[Row]:
         """The rows as pivot tables and charts show them, where a tuned setting is no axis."""
+        hidden = [*self.fixed, *followers(self.links)]
         if not (self.selection.tuned and self.varied):
-            return as_shown(self.rows, self.fixed)
+            return as_shown(self.rows, hidden)
         rows: list[Row] = []
         seeds = next(group.rows for group in self.groups.values() if group.rows)
         for key, group in self.groups.items():  # A combination without a best value has failed.
@@ -81,7 +95,7 @@ class Display:
                 Row(cell="", values={**r.values, **values}, error=NONE_REMAINS) for r in seeds
             ]
             rows += group.rows or failed
-        return as_shown(rows, [*self.selection.tuned, *self.fixed])
+        return as_shown(rows, [*self.selection.tuned, *hidden])
 
     @property
     def shortfall(self) -> str:
@@ -129,7 +143,8 @@ class Display:
             )
         if self.selection.tuned:
             tables["sweep-best"] = self.table()
-        swept = [setting_label(name) for name in self.rows[0].values if name != SEED]
+        hidden = (SEED, *followers(self.links))
+        swept = [setting_label(name) for name in self.rows[0].values if name not in hidden]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self.training)
 
     def printed_tables(self, rows: str | None = None, columns: str | None = None) -> list[Table]:
@@ -289,7 +304,7 @@ class Display:
         names = [tabulated_metric(self.rows)]
         if self.stops_at_loss and "train_loss" in recorded_metrics(self.rows):
             names += ["loss", "train_loss"]
-        if self.is_real or shows_times(self.rows):
+        if self.is_real or shows_times(self.rows, followers(self.links)):
             names.append("seconds")
         names += filter(None, [self.time_to_stop, self.selection.metric])
         return list(dict.fromkeys(names))

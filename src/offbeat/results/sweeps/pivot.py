@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -124,9 +124,10 @@ def require_metrics(results: Sequence[Row], names: Sequence[str]) -> list[str]:
     return names
 
 
-def shows_times(results: Sequence[Row]) -> bool:
+def shows_times(results: Sequence[Row], followers: Collection[str] = ()) -> bool:
     """Return whether times get a table, because a swept cluster or method changes them."""
     others = [name for name in results[0].values if not name.startswith("method")]
+    others = [name for name in others if name not in followers]
     by_method = any(_times_differ(group.rows) for group in grouped(results, others).values())
     return by_method or plots_times(results)
 
