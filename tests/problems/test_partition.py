@@ -1,11 +1,11 @@
 import pytest
 import torch
-import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from offbeat.cluster import Cluster
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
+from offbeat.experiments.parsing.config_file import dump_settings
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import LocalSGD
 from offbeat.problems import IID, Batches, ByLabel, Digits, Dirichlet, shard, top_up
@@ -230,7 +230,7 @@ def test_partition_is_read_from_the_command_line_and_the_saved_config(tmp_path):
     experiment = build(parser, parse(parser, options))
     assert experiment.partition == Dirichlet(alpha=0.1)
     path = tmp_path / "experiment.yaml"
-    path.write_text(yaml.safe_dump(to_config(experiment)))
+    path.write_text(dump_settings(to_config(experiment)))
     assert load_experiment(path).partition == Dirichlet(alpha=0.1)
     # Another partition starts from its own defaults.
     other = parse(parser, ["--config", str(path), "--partition", "ByLabel"])
