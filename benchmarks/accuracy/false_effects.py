@@ -29,7 +29,7 @@ from offbeat.problems import Digits
 
 SEARCHES: dict[str, dict[str, Any]] = {
     "coarse grid": {"rates": [0.01, 0.03, 0.1, 0.3, 1, 3], "extend": 8},
-    "default grid": {},
+    "full grid": {"tune": "grid"},
     "race": {"tune": "race"},
 }
 SCALES = (1.0, 1.25, 1.55, 1.95, 2.45)  # No ratio is a step of the grid, or of a halved grid.
@@ -89,8 +89,7 @@ def real_effects(settings: dict[str, Any]) -> list[bool]:
     delays = compare([SGD()], Digits(), varying={"delay": [0, 8]}, **alone)
     sizes = {"problem.batch_size": [16, 128]}
     batches = compare([SGD()], Digits(), varying=sizes, target="loss", **alone)
-    # A race cannot tune for time, so it falls back on the default grid.
-    timed = settings | {"tune": "grid", "tune_for": "time", "target": 0.85}
+    timed = settings | {"tune_for": "time", "target": 0.85}
     straggler = Cluster(workers=8, slow={0: 4.0})
     times = compare([AllReduceSGD(), AsyncSGD()], Digits(), cluster=straggler, **timed)
     return [

@@ -437,9 +437,9 @@ def test_own_code_quick_mode_reports_a_run_and_a_comparison(tmp_path: Path):
 
 def test_false_effects_quick_mode_reports_each_search(tmp_path: Path):
     figures = figures_of("accuracy.false_effects", ["--quick"], tmp_path)
-    assert list(figures) == ["coarse grid", "default grid", "race"]
+    assert list(figures) == ["coarse grid", "full grid", "race"]
     assert [row["equal pairs"] for row in figures.values()] == [1, 1, 1]
-    assert figures["default grid"]["trials per row"] > figures["coarse grid"]["trials per row"]
+    assert figures["full grid"]["trials per row"] > figures["coarse grid"]["trials per row"]
 
 
 def test_message_latency_quick_mode_covers_unix_and_tcp(

@@ -172,7 +172,7 @@ def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
     varying = "--varying optimizer=LARS,LAMB --varying problem.batch_size=32,64"
     assert main([*line.split(), *varying.split(), "--trials", "3"]) == 0
     said = capsys.readouterr()
-    assert "--trials has no effect with --tune grid" in said.err
+    assert "--trials has no effect with the default search" in said.err
     assert "compared in epochs" in said.out
     assert not re.search(r"\bseconds\s|consensus| at [\d.]+ s", said.out)
     assert Path("out/final-accuracy.png").is_file()
