@@ -366,10 +366,10 @@ def test_the_command_resumes_after_sigkill_and_sigterm(tmp_path, monkeypatch, ca
     assert is_same_run(load_run("run"), load_run("whole"))
     assert main(resume) == 0
     assert "already ended" in capsys.readouterr().err
-    assert main([*resume, "--budget.samples", "400"]) == 2
+    assert main([*resume, "--budget.samples", "100"]) == 2
 
 
 def test_resuming_a_run_object_names_the_recipes():
     run = simulate(AsyncSGD(), budget=Budget(samples=32))
-    with pytest.raises(ValueError, match=r"cannot be extended; .*in stages.*from saved weights"):
+    with pytest.raises(ValueError, match=r"for longer, .*in stages.*from saved weights"):
         simulate(AsyncSGD(), resume=run)  # pyright: ignore[reportArgumentType]

@@ -37,6 +37,13 @@ class VirtualClock:
         self._counter += 1
         heapq.heappush(self._heap, (when, _LAST_TIE_BREAK, self._counter, action, argument))
 
+    def postpone(self, action: Callable[[Any], None], when: int) -> None:
+        """Move the events of `action` to `when`, as if they had been scheduled for then."""
+        for index, event in enumerate(self._heap):
+            if event[3] == action:
+                self._heap[index] = (when, *event[1:])
+        heapq.heapify(self._heap)
+
     @property
     def idle(self) -> bool:
         """Whether no events remain."""

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from ..util.files import restore_interrupted
+from ..util.files import move, restore_interrupted
 
 CHECKPOINTS_FOLDER = "checkpoints"
 HISTORY_FILE = "history"
 """The file that a simulation's checkpoints share. A real run has none."""
+CONTINUATION_FOLDER = "continuation"
+"""Holds the `checkpoints` of a finished simulation, from which a longer one continues."""
 _STATE_FILE = re.compile(r"(node-\d+|rounds|simulator)\.safetensors")
 _SUMMARY_FILES = {"checkpoint.json", "experiment.yaml"}
 
@@ -47,6 +50,21 @@ def delete_checkpoints(directory: Path) -> None:
     with suppress(OSError):
         (directory / CHECKPOINTS_FOLDER / HISTORY_FILE).unlink(missing_ok=True)
         (directory / CHECKPOINTS_FOLDER).rmdir()
+
+
+def keep_last_checkpoint(directory: Path) -> None:
+    """Move a simulation's last checkpoint, if any, to `CONTINUATION_FOLDER` in place of others."""
+    kept = directory / CONTINUATION_FOLDER
+    for path in checkpoint_folders(directory)[-1:]:
+        delete_checkpoints(kept)
+        copy_history(directory, kept)
+        move(path, kept / CHECKPOINTS_FOLDER / path.name)
+
+
+def copy_history(source: Path, target: Path) -> None:
+    """Copy `HISTORY_FILE` from the checkpoints of one directory to those of another."""
+    (target / CHECKPOINTS_FOLDER).mkdir(parents=True, exist_ok=True)
+    shutil.copy(source / CHECKPOINTS_FOLDER / HISTORY_FILE, target / CHECKPOINTS_FOLDER)
 
 
 def _is_checkpoint(path: Path) -> bool:

@@ -21,7 +21,12 @@ from ..experiments.config_diff import without_addresses
 from ..util.earlier import earlier_folders, keep_earlier
 from ..util.files import are_equal
 from ..util.replacing import draft_in, keeping_run, replace_files
-from .checkpoint_files import CHECKPOINTS_FOLDER, HISTORY_FILE, checkpoint_folders
+from .checkpoint_files import (
+    CHECKPOINTS_FOLDER,
+    CONTINUATION_FOLDER,
+    HISTORY_FILE,
+    checkpoint_folders,
+)
 from .files import RUN_FILES
 
 
@@ -117,8 +122,10 @@ def result_files(folder: Path) -> list[Path]:
 
 
 def companions(folder: Path) -> list[Path]:
-    """Return what else a real run or a script's job has written."""
+    """Return what else a run or a script's job has written."""
     paths = _real_checkpoints(folder)
+    if checkpoint_folders(folder / CONTINUATION_FOLDER):
+        paths.append(folder / CONTINUATION_FOLDER)
     if journal_files(folder / JOURNALS_FOLDER):
         paths.append(folder / JOURNALS_FOLDER)
     if read_record(folder).get("mode") == "loop":

@@ -148,3 +148,18 @@ class GradientBudget:
         if len(workers) < (self._min_workers or 1):
             return False  # A join would let training continue.
         return all(map(is_done, workers))
+
+    # Continuing to a larger budget
+
+    def has_had_effect(self, experiment: Experiment) -> bool:
+        """Return whether an experiment's sample budget may have changed the run so far."""
+        # Gradients that begin beyond the budget keep the schedule's last rate.
+        used = self.completed if experiment.method.restarts_gradients else self.begun
+        is_reached = self._min_workers is None and used >= experiment.gradients
+        return is_reached or bool(self.refused)
+
+    def enlarge(self, shorter: Experiment, longer: Experiment) -> None:
+        """Raise the quotas that were restored from a run of `shorter`."""
+        before = GradientBudget(shorter).quota
+        for rank, quota in GradientBudget(longer).quota.items():
+            self.quota[rank] += quota - before[rank]

@@ -32,7 +32,12 @@ from ..experiments.saved_backward import with_saved_backward
 from ..experiments.saved_encoding import with_saved_encoding
 from ..experiments.serialization import to_config
 from ..problems import CSV, CharacterText
-from ..runs.checkpoint_files import CHECKPOINTS_FOLDER, HISTORY_FILE
+from ..runs.checkpoint_files import (
+    CHECKPOINTS_FOLDER,
+    CONTINUATION_FOLDER,
+    HISTORY_FILE,
+    keep_last_checkpoint,
+)
 from ..runs.earlier_runs import result_files, run_paths
 from ..runs.files import MetricsFile
 from ..runs.locks import lock_run_directory
@@ -42,7 +47,6 @@ from ..training.checkpoint import (
     CheckpointError,
     checkpoints,
     latest_checkpoint,
-    require_same,
 )
 from ..training.experiment_setup import Progress
 from ..util.arguments import quoted
@@ -50,6 +54,7 @@ from ..util.earlier import keep_earlier
 from ..util.errors import Failure, failure_of, user_code_location
 from ..util.notices import Note, say
 from .checkpoints import Checkpointing
+from .longer import require_same_or_longer
 from .other_releases import changed_metric, failed_under_other_release, has_model_of_other_release
 from .probe_record import Variant, check_probes, record_with_probe
 from .simulation import Simulation
@@ -70,10 +75,9 @@ def open_checkpointing(
     """
     if isinstance(resume, Run):
         raise ValueError(
-            'resume is a run, but a simulation cannot be extended; see "Train in stages" in '
-            'docs/how-to/look-inside.md, or "Start from saved weights" in '
-            "docs/how-to/own-model-and-data.md. To continue an interrupted simulation from its "
-            "checkpoint, repeat the call with resume=True"
+            "resume is a run; to continue a simulation or to train it for longer, pass its "
+            'directory and resume=True. See also "Train in stages" in docs/how-to/look-inside.md, '
+            'and "Start from saved weights" in docs/how-to/own-model-and-data.md'
         )
     if not isinstance(resume, bool):
         raise ValueError(
@@ -176,11 +180,12 @@ def _own_paths(
     """
     has_run = (directory / "run.json").exists()
     if checkpointing is not None and checkpointing.resumed is not None:
+        kept = directory / CONTINUATION_FOLDER  # `clean_up` replaces its checkpoint.
         if not has_run:
-            return result_files(directory)
+            return [kept, *result_files(directory)]
         folders = directory, directory / PARTIAL_FOLDER
         states = [folder for folder in folders if _is_unfinished(folder, experiment)]
-        return [path for state in states for path in result_files(state)]
+        return [kept, *(path for state in states for path in result_files(state))]
     in_the_way = [] if has_run else run_paths(directory)
     if checkpointing is not None:
         folder = directory / CHECKPOINTS_FOLDER
@@ -206,8 +211,10 @@ def _is_cut_short(run: Run) -> bool:
 
 
 def clean_up(run: Run, checkpointing: Checkpointing | None) -> None:
-    """Delete the checkpoints of a saved run that reached its end."""
+    """Keep only the last checkpoint of a saved run that reached its end."""
     if checkpointing is not None and run.stop not in ("interrupted", "error"):
+        with suppress(OSError):  # The run is saved, and a longer one can start over.
+            keep_last_checkpoint(checkpointing.directory)
         checkpointing.remove()
 
 
@@ -226,6 +233,8 @@ def with_encoding_of_run(experiment: Experiment, directory: Path) -> Experiment:
 def finished_run(directory: Path, experiment: Experiment | None = None) -> Run | None:
     """Return the run in `directory` if there is nothing left to resume.
 
+    Its budget may be below that of `experiment`.
+
     Raises:
         ValueError: if it cannot be read, or is a run of another experiment or of other inputs.
     """
@@ -241,7 +250,7 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
         experiment = experiment.with_data_version(saved.get("data_version"))
         experiment = with_rule(experiment, saved_rule(saved), directory)
         experiment = with_saved_backward(experiment, saved)
-        require_same(saved, experiment, "saved run", directory)
+        experiment = require_same_or_longer(saved, experiment, "saved run", directory)
         if not _is_reusable(directory, run, experiment):
             return None
         run.experiment = experiment

@@ -275,6 +275,16 @@ class Simulation(Executor):
             self._shared.vector.copy_(state[0])
             self._shared.version = state[1]
 
+    def is_affected_by_budget(self, experiment: Experiment) -> bool:
+        """Return whether the state of this run of `experiment` may differ from a longer run's."""
+        return self.has_ended or self._budget.has_had_effect(experiment)
+
+    def continue_from(self, shorter: Experiment) -> None:
+        """Apply this run's budget to the restored state of a `shorter` run."""
+        self._budget.enlarge(shorter, self.experiment)
+        if self.experiment.budget.seconds is not None:
+            self.clock.postpone(self._time_is_up, nanoseconds(self.experiment.budget.seconds))
+
     def optimizer_state(self, node: Node) -> bytes | None:
         """Return None. `ReplicaSimulation` overrides this to serialize its special optimizers."""
         return None

@@ -3,7 +3,8 @@
 A checkpoint does not pause the simulation. A `Recorder` observes it until every node has started a
 new round, and *logs* what each node receives from then on, so that the round can be replayed. The
 state is then saved between two events. *Optional* checkpoints are those that a sweep or comparison
-takes on its own for each of its runs (the *cells* of a *grid*).
+takes on its own for each of its runs (the *cells* of a *grid*). The others end once the budget has
+an effect; see `longer`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,13 @@ from ...experiments.identity.other_machines import (
 from ...experiments.serialization import to_config
 from ...methods.capabilities import is_built_in
 from ...migrations.inputs import current_record
-from ...runs.checkpoint_files import CHECKPOINTS_FOLDER, HISTORY_FILE, delete_checkpoints
+from ...runs.checkpoint_files import (
+    CHECKPOINTS_FOLDER,
+    CONTINUATION_FOLDER,
+    HISTORY_FILE,
+    copy_history,
+    delete_checkpoints,
+)
 from ...runs.files import versions
 from ...system.interrupts import Deferral, deferred_signals
 from ...training.checkpoint import (
@@ -44,6 +51,7 @@ from ...training.checkpoint import (
 from ...util.errors import CaptureError
 from ...util.files import Content
 from ...util.notices import Printed, say, say_once
+from ..longer import require_same_or_longer
 from ..probe_record import Variant, check_probes, record_with_probe
 from ..simulation import Simulation
 from . import state
@@ -102,6 +110,20 @@ class Checkpointing:
             checkpointing._note(note)
         return checkpointing
 
+    @classmethod
+    def continuing(cls, directory: Path, every: float | None = None) -> Self | None:
+        """Resume from the checkpoint that a finished run kept, or else say so and start over."""
+        kept = directory / CONTINUATION_FOLDER
+        try:
+            checkpointing = cls.resuming(kept, every)
+        except CheckpointError as error:
+            reason = error if checkpoints(kept) else f"the run in {directory} kept no checkpoint"
+            say(f"the longer run starts from the beginning, because {reason}")
+            return None if every is None else cls(directory, every)
+        checkpointing.directory = directory
+        copy_history(kept, directory)
+        return checkpointing
+
     def remove(self) -> None:
         """Delete the checkpoints, once the results have been saved."""
         delete_checkpoints(self.directory)
@@ -121,8 +143,11 @@ class Checkpointing:
                 simulation.begin()
                 can_save = self._take_trial_checkpoint(simulation, history, signals)
             else:
-                self._restore(simulation, history, self.resumed)
-                can_save = True
+                is_longer = self._restore(simulation, history, self.resumed)
+                # Save the new budget at once, for a later resume to find.
+                can_save = not is_longer or self._take_trial_checkpoint(
+                    simulation, history, signals
+                )
             # If this loop ends early, `Simulation.run` finishes the run without checkpoints.
             while can_save and self._train(simulation, signals):
                 began = time.monotonic()
@@ -191,6 +216,8 @@ class Checkpointing:
                     check_types(saved() if callable(saved) else saved, simulation.method.messages)
                 if self.is_optional:
                     return None
+            if not self.is_optional and simulation.is_affected_by_budget(simulation.experiment):
+                return None
             files = state.save(simulation, recorder.logs)
         except (CaptureError, EncodingError) as error:
             return str(error)
@@ -227,14 +254,15 @@ class Checkpointing:
                 f"cannot write a checkpoint in {self.directory}: {reason}; training continues"
             )
 
-    def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> None:
-        """Load a checkpoint into the simulation, and warn if it may not resume exactly."""
+    def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> bool:
+        """Load a checkpoint, and warn if it may not resume exactly. Return if its budget grew."""
         assert saved.history is not None
-        saved.require_same(simulation.experiment)
+        experiment = simulation.experiment
+        shorter = require_same_or_longer(saved.experiment, experiment, "checkpoint", saved.path)
         if not self.is_optional:
-            self.inputs, change = check_inputs(saved.inputs, [simulation.experiment])
+            self.inputs, change = check_inputs(saved.inputs, [shorter])
             if not change:
-                self.inputs, change = check_probes(self.inputs, [Variant(simulation.experiment)])
+                self.inputs, change = check_probes(self.inputs, [Variant(shorter)])
             if isinstance(change, Uncheckable):
                 raise CheckpointError(
                     f"the checkpoint {saved.path} cannot be checked on this machine, because "
@@ -246,7 +274,9 @@ class Checkpointing:
                     "start a new run"
                 )
             if saved.path and not has_checksums(saved.inputs):
-                say_unverified(saved.path, inputs_of([simulation.experiment]))
+                say_unverified(saved.path, inputs_of([experiment]))
+            if shorter is not experiment:  # A probe covers the schedule up to the budget.
+                self.inputs, _ = check_probes(self.inputs | {"probes": []}, [Variant(experiment)])
         setup, fusion = simulation.setup, saved.versions.get(_FUSION)
         if fusion != _versions(simulation)[_FUSION]:  # Keep rounding as the saved run did.
             setup.speedups.restore_fusion(fuse=fusion != "off", defer=fusion == _DEFERRED)
@@ -275,6 +305,16 @@ class Checkpointing:
             if self.is_optional:
                 raise CheckpointError(problem)
             self._note(f"{problem}; {inexact}")
+        if shorter is experiment:
+            return False
+        if simulation.is_affected_by_budget(shorter):  # Only another release saves such a state.
+            raise CheckpointError(
+                f"the checkpoint {saved.path} is too near the end of its budget to continue to a "
+                "larger one; resume it with its own budget, or start a new run"
+            )
+        simulation.continue_from(shorter)
+        say(f"continuing to the larger budget from the checkpoint at {saved.samples:,} samples")
+        return True
 
     def _note(self, text: str) -> None:
         self.notes.append(Printed(text))
