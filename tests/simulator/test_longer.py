@@ -78,7 +78,7 @@ def assert_continues(experiment, **limits):
         (AsyncSGD(), UNEVEN),
         (ADPSGD(), replace(UNEVEN, faults=FAULTS)),
         (RoundRobinSGD(), UNEVEN),
-        (RingmasterSGD(threshold=2, stop_outdated=True), UNEVEN),
+        (RingmasterSGD(stop_outdated=True), UNEVEN),
     ],
     ids=lambda value: type(value).__name__,
 )

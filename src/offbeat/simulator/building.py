@@ -34,7 +34,7 @@ class SharedSettings(TypedDict, total=False):
     schedule: Schedule | None
     partition: Partition | None
     seed: int
-    evaluate_every: int | None
+    evaluate_every: int | Literal["epoch"] | None
     evaluate_on: Literal["validation", "test"]
     evaluator: Literal["auto", "serial", "vmap", "pool"]
     threads: int

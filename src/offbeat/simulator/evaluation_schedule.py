@@ -43,7 +43,7 @@ def next_evaluation(
 ) -> int:
     """Return the sample count at which the evaluation after `rows` is due."""
     budget, samples, cost = experiment.budget, rows[-1].samples, evaluation.samples
-    due = samples + experiment.evaluation_interval
+    due = experiment._evaluation_after(samples)
     if not evaluation.policy.adapts_schedule:
         return due
     limits = FREQUENT_LIMITS if is_frequent else LIMITS

@@ -17,6 +17,7 @@ from torch import Tensor
 from .fields import is_built_in
 
 _CONTAINERS = re.compile(r"(tuple|Sequence)\[|Mapping\[str|None|\W")
+_WORDS = re.compile(r"Literal\[.*?\]")
 _NUMBER_OR_SWITCH = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?|true|false", re.IGNORECASE)
 
 
@@ -136,7 +137,7 @@ def integer_fields(cls: Any) -> dict[str, bool]:
     return {
         name: "fractional" in cls.__dataclass_fields__[name].metadata
         for name, kind in kinds
-        if set(_CONTAINERS.sub(" ", kind).split()) == {"int"}
+        if set(_CONTAINERS.sub(" ", _WORDS.sub("", kind)).split()) == {"int"}
     }
 
 

@@ -129,7 +129,7 @@ class Evaluations:
                 return  # Only the first worker sends them, and it has just departed. Ask again.
             nodes = [replace(node, parameters=nodes[0].parameters) for node in nodes]
         if is_row_due := samples >= self._due_at_samples:
-            self._due_at_samples = samples + self._interval_samples
+            self._due_at_samples = self._setup.experiment._evaluation_after(samples)
         statuses = [answer.status for answer in answers.values()]
         budget = self._setup.experiment.budget
         if budget.accuracy or budget.train_loss:  # This row may end the run and its trace.
