@@ -157,16 +157,16 @@ def test_killed_run_keeps_its_metrics_and_resumes_only_with_the_same_settings(ki
         load_run(killed)
     with pytest.raises(ValueError, match="pass resume=True"):
         simulate_experiment(EXPERIMENT, directory=killed, checkpoint=1)
-    longer = replace(EXPERIMENT, budget=Budget(samples=999))
-    with pytest.raises(CheckpointError, match=r"budget\.samples is 112 in the checkpoint and 999"):
-        resumed(killed, longer)
+    shorter = replace(EXPERIMENT, budget=Budget(samples=96))
+    with pytest.raises(CheckpointError, match=r"budget\.samples is 112 in the checkpoint and 96"):
+        resumed(killed, shorter)
     assert main(["run", "--resume", str(killed)]) == 2
     expected = Simulation(EXPERIMENT).run()
     assert is_same_run(resumed(killed), expected)
     assert not (killed / "checkpoints").exists()
     assert is_same_run(resumed(killed), expected)  # The run is finished, so it is loaded.
-    with pytest.raises(CheckpointError, match="in the saved run and 999"):
-        resumed(killed, longer)
+    with pytest.raises(CheckpointError, match="in the saved run and 96"):
+        resumed(killed, shorter)
 
 
 @pytest.mark.slow
@@ -330,7 +330,7 @@ from offbeat.problems import Split, Supervised
 batch_cache = itertools.count()
 
 def augment(inputs, targets):
-    if next(batch_cache) == 20 and "SEND_SIGNAL" in os.environ:
+    if next(batch_cache) == 60 and "SEND_SIGNAL" in os.environ:
         os.kill(os.getpid(), int(os.environ["SEND_SIGNAL"]))
     return inputs, targets
 
@@ -352,7 +352,7 @@ def test_the_command_resumes_after_sigkill_and_sigterm(tmp_path, monkeypatch, ca
     monkeypatch.chdir(tmp_path)
     Path("signalling.py").write_text(SIGNALLING)
     start = "simulate --method AsyncSGD --workers 2 --problem signalling.py:make --delay 1"
-    start = [*start.split(), "--optimizer.lr", "0.01", "--budget.samples", "200"]
+    start = [*start.split(), "--optimizer.lr", "0.01", "--budget.samples", "600"]
     resume = ["simulate", "--resume", "run"]
     code, _, errors = ended_by(signal.SIGKILL, *start, "--checkpoint", "1000", "--out", "run")
     assert code == -signal.SIGKILL, errors

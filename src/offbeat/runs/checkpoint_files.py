@@ -8,7 +8,8 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from ..util.files import move, restore_interrupted
+from ..util.earlier import move_all
+from ..util.files import restore_interrupted
 
 CHECKPOINTS_FOLDER = "checkpoints"
 HISTORY_FILE = "history"
@@ -58,7 +59,8 @@ def keep_last_checkpoint(directory: Path) -> None:
     for path in checkpoint_folders(directory)[-1:]:
         delete_checkpoints(kept)
         copy_history(directory, kept)
-        move(path, kept / CHECKPOINTS_FOLDER / path.name)
+        target = kept / CHECKPOINTS_FOLDER / path.name
+        move_all((file, target / file.name) for file in _own_files(path))
 
 
 def copy_history(source: Path, target: Path) -> None:
