@@ -121,6 +121,7 @@ def _match(name: str, row: Candidate, earlier: Sequence[_EarlierRow]) -> _Earlie
     if not earlier:
         raise ValueError("no row of tuned has a selection; pass a finished comparison that tuned")
     found = [e for e in earlier if e.label == row.label and e.varied.items() <= row.values.items()]
+    found = [e for e in found if e.name == name] or found  # Its directory may have gained settings.
     if not found:
         raise ValueError(
             f"tuned has no selection for {name}; tune that row first, or pass the methods and "

@@ -190,9 +190,10 @@ class ComparisonRunner:
         candidate, rate = self.plan.entries[name], self._best_rates[name]
         trials, outcomes = self._trials[name], self._outcomes[name]
         at_edge = rate is not None and "rate" in self._searches[name].edges
+        is_varied = any(each.values for each in self.plan.entries.values())
         return Entry(
             label=candidate.label,
-            key=name if any(each.values for each in self.plan.entries.values()) else "",
+            key=name if is_varied or name != candidate.label else "",
             varied=tuple(candidate.values),
             family=candidate.method.family,
             rate=rate,

@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import starmap
 
 from ...charts.summary import Summary
 from ...experiments.metrics import REQUIRED_COLUMNS
 from ...runs.curves import UNMEASURED_MODES
-from ...runs.naming import LR_SETTING, Group, group_runs, without_replaced
+from ...runs.naming import LR_SETTING, Group, group_runs, value_key, without_replaced
 from ...runs.outcome import artifacts_of
 from ...runs.run import Metrics, Run
 from ...runs.setting_text import with_units
@@ -126,6 +127,9 @@ class Entry:
     def _shown_key(self) -> str:
         """`key` with the `_shown_values`, or else the label."""
         key = self.key
+        for part in starmap(value_key, self._record.varied.items()):
+            if key and part not in key:  # Its directory gained this setting later.
+                key += f", {part}"
         for name, text in self._shown_values.items():
             key = key.replace(self.varying[name], text)
         return key or self.label
