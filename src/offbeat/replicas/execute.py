@@ -20,6 +20,7 @@ from ..runs.run import Metrics, Run
 from ..simulator.checkpoints import with_checkpoints
 from ..simulator.isolation import outside_callers_modes
 from ..simulator.simulation import Simulation
+from ..training.experiment_setup import Starts
 from ..util.errors import Failure, user_code_location
 from ..util.notices import Note
 from .grouping import can_share
@@ -35,6 +36,7 @@ def simulate_group(
     should_stop: StopRule | None = None,
     checkpoints: Path | None = None,
     progress: Callable[[float], None] | None = None,
+    starts: Starts | None = None,
 ) -> list[Run | str]:
     """Simulate one group from `group_experiments`.
 
@@ -49,6 +51,7 @@ def simulate_group(
         checkpoints: a directory for this group alone. Long simulations save checkpoints there, and
             resume from them. The caller deletes it.
         progress: called during training with the completed fraction of the whole group.
+        starts: given for trials. Their runs may then lack `inputs`.
 
     Returns:
         For each experiment, its run or the message of the exception that it raised.
@@ -86,7 +89,7 @@ def simulate_group(
             except Exception:
                 _log.info("replicas failed; simulating each experiment separately", exc_info=True)
         return [
-            _simulate(e, partial(rule, k), partial(report, k, 1), folder(k))
+            _simulate(e, partial(rule, k), partial(report, k, 1), folder(k), starts)
             for k, e in enumerate(experiments)
         ]
     except _RuleFailed as failure:
@@ -114,8 +117,10 @@ class _Stoppable(Simulation):
         experiment: Experiment,
         rule: Callable[[Sequence[Metrics]], bool],
         report: Callable[[int, float], None],
+        starts: Starts | None,
     ) -> None:
         super().__init__(experiment)
+        self.setup.starts = starts
         self._rule = rule
         self._report = report
 
@@ -138,11 +143,12 @@ def _simulate(
     rule: Callable[[Sequence[Metrics]], bool],
     report: Callable[[int, float], None],
     folder: Path | None,
+    starts: Starts | None,
 ) -> Run | str:
     """Simulate one experiment on its own. Return its run, or the message of its exception."""
     try:
         run = with_checkpoints(
-            lambda drive: _Stoppable(experiment, rule, report).run(drive), folder
+            lambda drive: _Stoppable(experiment, rule, report, starts).run(drive), folder
         )
     except _Stopped as stopped:
         return stopped.args[0]

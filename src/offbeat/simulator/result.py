@@ -72,6 +72,9 @@ class Result:
         resolved: dict[str, object] = {"evaluator": simulation.gradients.evaluator}
         if simulation.cluster is not simulation.experiment.cluster:
             resolved["cluster"] = to_config(simulation.cluster)
+        inputs = {}  # Nothing reads those of a trial, and their checksums cover all of the data.
+        if setup.starts is None:
+            inputs = record_code(simulation.experiment, setup.models.checksum, setup.variables)
         return Run(
             experiment=simulation.experiment,
             mode="simulated",
@@ -91,7 +94,7 @@ class Result:
             _proof_failure=setup.proof_failure,
             fused_conv=setup.fused_conv,
             _latest=setup.latest,
-            inputs=record_code(simulation.experiment, setup.models.checksum, setup.variables),
+            inputs=inputs,
         )
 
     def notes(self, stop: Stop | None, rows: list[Metrics]) -> list[str]:

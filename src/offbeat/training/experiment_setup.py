@@ -20,6 +20,7 @@ from ..core.node import LocalData, Node, Runtime, Shard, SharedParameters, mean_
 from ..core.suspensions import GradientRequest
 from ..engine.status import Snapshot
 from ..experiments.experiment import Experiment
+from ..experiments.identity.digest import Digester
 from ..experiments.identity.inputs import is_own_problem
 from ..experiments.identity.variable_record import variable_checksums
 from ..experiments.metrics import Metrics, making_room
@@ -72,6 +73,11 @@ UNEQUAL_RATIO = 4
 """The ratio of shard sizes from which a run notes that shards are not weighted by size."""
 STACKED_BYTES = 1 << 14
 """Up to this size, stacking vectors costs less than a few calls for each."""
+Starts = dict[int, dict[str, float]]
+"""The `Evaluation.columns` of an initial model, by its checksum.
+
+Trials that differ only in their learning rate share one of these, so only the first evaluates.
+"""
 
 
 class ExperimentSetup:
@@ -193,6 +199,8 @@ class ExperimentSetup:
         self._chunk_size = self._full_batch_chunk_size() if experiment.full_batch else None
         self.latest: tuple[str, ...] = ()
         """The metrics that `measure` last took from `node.record`."""
+        self.starts: Starts | None = None
+        """None unless the run is a trial, of which only the metrics are kept."""
         self.loading = time.monotonic() - began
         """The time that the setup took, in seconds."""
 
@@ -541,10 +549,22 @@ class ExperimentSetup:
         }
         model = self.experiment.method.model(nodes)
         recorded = mean_recorded(nodes)
-        row = progress | making_room(self.evaluation.columns(model), recorded)
+        columns = self.evaluation.columns(model) if samples else self._first_columns(model)
+        row = progress | making_room(columns, recorded)
         recorded = {f"method_{k}" if k in row else k: v for k, v in recorded.items()}
         self.latest = tuple(recorded)
         return Metrics.from_dict(row | recorded), model
+
+    def _first_columns(self, model: Tensor) -> dict[str, float]:
+        """Evaluate the initial model, or reuse that of a trial if skipping it changes no state."""
+        splits = self.data.train, getattr(self.data, self.experiment.evaluate_on)
+        is_in_memory = all(isinstance(split, Split) or split.is_one_tensor for split in splits)
+        if self.starts is None or not (self.is_proved and is_in_memory):
+            return self.evaluation.columns(model)
+        checksum = Digester().digest(model)
+        if checksum not in self.starts:
+            self.starts[checksum] = self.evaluation.columns(model)
+        return self.starts[checksum]
 
     def _worker_models(self, nodes: Sequence[Holder]) -> list[Tensor]:
         method = self.experiment.method
