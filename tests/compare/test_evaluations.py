@@ -49,10 +49,11 @@ def make_earlier(manifest):
     manifest.write_text(re.sub(r"(?m)^format: \d+", "format: 1", manifest.read_text()))
 
 
-def test_final_runs_keep_every_evaluation_only_if_they_rank_by_time(tmp_path, capsys):
+@pytest.mark.parametrize("timing", [{"target": 0.5}, {"seconds": 0.3}])
+def test_final_runs_keep_every_evaluation_only_to_compare_times(tmp_path, capsys, timing):
     assert points(compare(directory=tmp_path)) == [6]
-    assert points(compare(directory=tmp_path, target=0.5)) == [31]
-    assert "the time to the target needs more evaluations" in capsys.readouterr().err
+    assert points(compare(directory=tmp_path, **timing)) == [31]
+    assert "comparing times needs more evaluations" in capsys.readouterr().err
     assert points(compare(directory=tmp_path, target=0.6)) == [31]
     assert "replacing" not in capsys.readouterr().err
 

@@ -58,6 +58,6 @@ def _changes(task: FinalRun) -> str:
             saved = read_run_config(task.folder)
             changes = "; ".join(config_changes(saved, to_config(task.experiment)).values())
             if not changes and task.lacks_evaluations(task.folder):
-                return "the time to the target needs more evaluations"
+                return "comparing times needs more evaluations"
             return changes
     return ""
