@@ -354,6 +354,19 @@ def test_model_that_fails_in_eval_mode_before_training_is_rejected():
         trained(problem(functools.partial(Unready, 8, 3)))
 
 
+def test_the_error_for_inputs_that_are_bytes_names_standardize():
+    data = torch.utils.data.TensorDataset(torch.ones(20, 8).byte(), torch.zeros(20).long())
+    pixels = Supervised(
+        model_factory=functools.partial(nn.Linear, 8, 3),
+        train=data,
+        test=data,
+        loss_function=F.cross_entropy,
+        batch_size=4,
+    )
+    with pytest.raises(ValueError, match=r"begin the model with offbeat\.models\.Standardize"):
+        trained(pixels)
+
+
 def hardest(outputs: Tensor, targets: Tensor) -> Tensor:
     return F.cross_entropy(outputs, targets, reduction="none").topk(8).values.mean()
 

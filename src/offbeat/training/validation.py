@@ -177,9 +177,11 @@ def _checked_forward(problem: Problem, module: nn.Module, inputs: Any) -> Any:
     except Exception as error:
         if isinstance(problem, Objective):
             raise ValueError(f"Objective: function(start) failed: {_error_text(error)}") from error
+        are_bytes = isinstance(inputs, Tensor) and inputs.dtype == torch.uint8
+        advice = "; for pixels from 0 to 255, begin the model with offbeat.models.Standardize"
         raise ValueError(
             f"{type(problem).__name__}: the model cannot take inputs"
-            f"{_shape_text(inputs)}{mode}: {_error_text(error)}"
+            f"{_shape_text(inputs)}{mode}: {_error_text(error)}{advice if are_bytes else ''}"
         ) from error
 
 
