@@ -253,5 +253,5 @@ def test_a_sweep_shows_its_titles_its_figure_and_its_training_settings(tmp_path)
     assert tmp_path / "paper/sweep-seconds.pdf" in files
     texts = {file.stem: file.read_text() for file in files if file.suffix == ".tex"}
     counts = {name: text.count(settings) for name, text in texts.items()}
-    assert counts == {"main": 1, "sweep": 1, "sweep-seconds": 1}
+    assert counts == {"main": 1, "setup": 0, "sweep": 1, "sweep-seconds": 1}
     assert "".join(texts.values()).count("One seed is too few") == 1

@@ -23,6 +23,7 @@ from offbeat.methods import (
 from offbeat.methods.capabilities import UNSEEN_DELAY
 from offbeat.problems import Digits, LeastSquares
 from offbeat.report.html import write_report
+from offbeat.results.reading.sweep_files import load_sweep
 from offbeat.schedule import Cosine, TorchSchedule
 from tests.support.sweeps import made_up_sweep
 
@@ -123,6 +124,17 @@ def test_every_route_keeps_the_warnings_and_names_the_fixed_settings(tmp_path):
     result = compare([method], varying=values, directory=tmp_path / "timed", **timed)
     for source in routes(result, tmp_path / "timed"):
         assert text(effect(source, "clip_norm")).count("no stable learning rate") == 2
+
+
+def test_every_route_marks_the_rows_of_a_sweep_that_barely_trained(tmp_path):
+    over = {"optimizer.lr": [0.05, 1e-4], "seed": [0, 1]}
+    options = {"problem": LeastSquares(dimension=2, batch_size=1), "directory": tmp_path}
+    rows = sweep(AllReduceSGD(), over, **options)
+    for source in routes(rows, tmp_path):
+        assert list(effect(source, "optimizer.lr").to_dataframe()["note"]) == ["", "barely trained"]
+    light = sweep(AllReduceSGD(), over, options["problem"], light=True)
+    for each in (rows, light, load_sweep(tmp_path), sweep(AllReduceSGD(), over, **options)):
+        assert "The model barely trained with lr 0.0001." in text(each)
 
 
 def test_a_nested_setting_pairs_with_its_default_also_in_loose_runs():
@@ -306,7 +318,8 @@ def test_every_reader_keeps_names_marks_and_failures(read, facts, two_comparison
     for source in (folder_a, [a], [folder_a]):
         assert read(source, tmp_path) == alone
     joined = read([a, b], tmp_path)
-    assert read([folder_a, folder_b], tmp_path) == joined
+    for source in ([folder_a, folder_b], [a, folder_b], [folder_a, b]):
+        assert read(source, tmp_path) == joined
     for fact in ("DDP", "mine", *facts):
         assert fact in alone
         assert fact in joined

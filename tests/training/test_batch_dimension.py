@@ -99,7 +99,7 @@ def test_an_analysis_joins_outputs_by_the_same_rule(form):
     metrics = {"again": partial(loss_of, form)}
     options = {"split": "test", "batch_size": 8, "measures": ["eigenvalues"], "eigenvalues": 1}
     row = offbeat.analyze(run, metrics=metrics, **options).to_dataframe().iloc[0]
-    assert (row["loss"], row["again"]) == pytest.approx((expected, expected))
+    assert (row["analyzed_loss"], row["again"]) == pytest.approx((expected, expected))
 
 
 SEQUENCES = torch.randn(100, 3, 6, generator=torch.Generator().manual_seed(2))

@@ -38,6 +38,8 @@ EXTERNAL_STOP_LABELS = {
     UNFINISHED: UNFINISHED,
 }
 """The `stop` values of runs that were stopped externally, and their labels."""
+SHORTFALL_LABELS = (NEVER_UPDATED, ENDED_SHORT, MISSED_TARGET, *EXTERNAL_STOP_LABELS.values())
+BARELY_TRAINED = "barely trained"
 ACCURACY_REACHED = "target accuracy reached"
 """What sweep.csv stores for a run that met the accuracy of its budget."""
 _STOP_TEXTS = EXTERNAL_STOP_LABELS | {
@@ -207,15 +209,20 @@ def artifacts_of(run: History) -> list[Shortfall]:
 
 
 def barely_trained(run: History) -> bool:
+    """Return whether a run that ended as planned `has_flat_loss`."""
+    return not (run.error or run.shortfall) and has_flat_loss(run.metrics, run.description.problem)
+
+
+def has_flat_loss(evaluations: Sequence[Metrics], problem: str) -> bool:
     """Return whether neither the evaluated loss nor the training loss fell much below its start."""
-    if run.error or run.shortfall or len(run.metrics) < 2:
+    if len(evaluations) < 2:
         return False
-    first = run.metrics[0]
-    last = run.metrics[-1]
+    first = evaluations[0]
+    last = evaluations[-1]
     if first.samples > 0:  # A user's own loop may not have evaluated its start.
         return False
     # The value of an `Objective` may include any constant, so its size says nothing.
-    least = 0 if run.description.problem == "Objective" else _LEAST_LOSS_DECREASE
+    least = 0 if problem == "Objective" else _LEAST_LOSS_DECREASE
     have_fallen = [
         first.get(name) - last.get(name) > least * abs(first.get(name))
         for name in ("loss", "train_loss", "suboptimality")

@@ -15,6 +15,7 @@ from ..cluster import Cluster
 from ..cluster.units import format_bandwidth, format_seconds
 from ..experiments.config_diff import format_setting, is_within, settings, without_folders
 from ..experiments.description import BUILTIN_PREFIXES, Description, config_label, config_name
+from ..util.credentials import hide_credentials
 from ..util.notices import join_names
 from .naming import LR_SETTING, value_label, without_replaced
 
@@ -123,19 +124,22 @@ def setup_text(
     return " ".join(f"{name.capitalize()}: {text}." for name, text in prose.items() if text)
 
 
+def component_text(run: Description, name: str, replaced: Collection[str]) -> str:
+    """Return a setting such as "optimizer" with its arguments, except defaults and `replaced`."""
+    config = without_folders(hide_credentials(run.config.get(name) or ""))
+    text = run.label if name == "method" else config_label(config)
+    return _without_addresses(without_replaced(name, text, replaced))
+
+
 def training_text(runs: Sequence[Description], swept: Collection[str] = ()) -> str:
     """Name the optimizer, batch size and schedule of runs, without the `swept` settings."""
-
-    def class_text(run: Description, name: str) -> str:
-        text = config_label(without_folders(run.config.get(name) or ""))
-        return _without_addresses(without_replaced(name, text, [LR_SETTING, *swept]))
-
+    replaced = [LR_SETTING, *swept]
     runs = [run for run in runs if not run.is_script]
     sizes = ["full" if run.config.get("full_batch") else run.batch_size for run in runs]
     parts = {
-        ("Optimizer", "optimizer"): [class_text(run, "optimizer") for run in runs],
+        ("Optimizer", "optimizer"): [component_text(run, "optimizer", replaced) for run in runs],
         ("Batch size per worker", "problem.batch_size"): [str(size) for size in sizes if size],
-        ("Schedule", "schedule"): [class_text(run, "schedule") for run in runs],
+        ("Schedule", "schedule"): [component_text(run, "schedule", replaced) for run in runs],
     }
     return " ".join(
         f"{title}: {' or '.join(dict.fromkeys(texts))}."

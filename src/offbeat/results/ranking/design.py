@@ -13,7 +13,7 @@ from ...experiments.saved import held_experiment
 from ...experiments.work import Work, work_of
 from ...runs.curves import PERCENT_METRICS, caveats, is_percent, metric_label
 from ...runs.naming import setting_label
-from ...runs.outcome import MISSED_TARGET, barely_trained, summarize_labels
+from ...runs.outcome import BARELY_TRAINED, MISSED_TARGET, barely_trained, summarize_labels
 from ...util.errors import Failure, failure_of
 from ..rows.entries import Entry, final_metrics, in_listed_order
 from ..rows.inference import baseline_method, complete_records
@@ -200,8 +200,8 @@ def _variant(entry: Entry, record: Record) -> Variant:
         labels = [caveat.label for caveat in caveats(run)]
         if record.is_swept:  # A sweep keeps only the first.
             labels = labels[:1]
-        elif barely_trained(run):
-            labels.append("barely trained")
+        if barely_trained(run):
+            labels.append(BARELY_TRAINED)
         outcomes.append(Outcome(seed, metrics, run.error, labels, resolution, met_accuracy))
     outcomes += _failures(record.errors)
     if entry.error and not any(each.error for each in outcomes):  # The failure left no run.

@@ -17,7 +17,7 @@ from ...experiments.metrics import available_metrics
 from ...experiments.saved import LazyExperiment, held_experiment
 from ...runs.curves import main_metric, plot_curves, progress_axis
 from ...runs.edits import ORDER_NOTE, RESULT_NOTE, edit_notes
-from ...runs.naming import settings_of
+from ...runs.naming import LR_SETTING, settings_of
 from ...runs.notes import merged_notes, notes_beyond_caveats
 from ...runs.run import Run
 from ...util.arguments import quoted
@@ -26,8 +26,9 @@ from ...util.frames import with_numbers
 from ...util.notices import Note, NoteKind, join_names, of_kind, say
 from ..rows.entries import Entry as Entry
 from ..rows.entries import Trial as Trial
-from ..rows.entries import entry_names, evaluation_at, printed_names
+from ..rows.entries import entry_names, evaluation_at, final_metrics, printed_names
 from ..rows.failures import failure_notes
+from ..rows.frames import WORKERS, completed, curve_rows
 from ..rows.provenance import Record
 from ..rows.target import DEFAULT_TARGET, Mode, Target, usable_target
 from ..rows.target import incomplete as incomplete
@@ -152,11 +153,15 @@ class Comparison:
             for entry in self.entries
             for run in entry.runs
         ]
-        for entry in self.entries:
-            if entry.error and not any(map(incomplete, entry.runs)):  # No row above reports it.
-                row = {"method": entry.label, "family": entry.family, **error_fields(entry.error)}
-                rows.append({**row, **(entry.identity if entry.key else {})})
+        for entry in self._failed_without_run:
+            row = {"method": entry.label, "family": entry.family, **error_fields(entry.error)}
+            rows.append({**row, **(entry.identity if entry.key else {})})
         return rows
+
+    @property
+    def _failed_without_run(self) -> list[Entry]:
+        """The entries whose error none of their runs reports."""
+        return [e for e in self.entries if e.error and not any(map(incomplete, e.runs))]
 
     @property
     def summary(self) -> ResultsTable:
@@ -296,19 +301,31 @@ class Comparison:
         }
         return list(dict.fromkeys(remarks)) + merged_notes(by_run)
 
-    def to_dataframe(self, *, numeric: bool = True) -> DataFrame:
-        """Return one row per method and seed, with the columns of comparison.csv.
+    def to_dataframe(self, *, numeric: bool = True, curves: bool = False) -> DataFrame:
+        """Return one row per method and seed, with its settings and all final metrics.
 
+        It has the columns of comparison.csv, and always `cluster.workers` and `optimizer.lr`.
         Without a target, its times refer to 93% accuracy, and the column `target_given` is false.
 
         Args:
             numeric: whether a setting whose values are all numbers, or all booleans, gets a column
                 of that type. Otherwise, its values are text.
+            curves: whether to return one row per evaluation instead, with its run's settings.
         """
         import pandas
 
-        settings = (name for entry in self.entries for name in entry.varying)
-        return with_numbers(pandas.DataFrame(self.rows()), settings, numeric)
+        runs = [(_run_columns(entry, run), run) for entry in self.entries for run in entry.runs]
+        if curves:
+            rows = curve_rows((columns, run.metrics) for columns, run in runs)
+        else:
+            added = [(columns, final_metrics(run).as_dict()) for columns, run in runs]
+            added += [(entry._shown_values, {}) for entry in self._failed_without_run]
+            rows = [
+                completed({**row, **columns}, metrics)
+                for row, (columns, metrics) in zip(self.rows(), added, strict=True)
+            ]
+        settings = [WORKERS, *(name for entry in self.entries for name in entry.varying)]
+        return with_numbers(pandas.DataFrame(rows), settings, numeric)
 
     def plot(
         self,
@@ -419,6 +436,13 @@ class _RunsByName(dict[str, list[Run]]):
     def __reduce__(self) -> tuple[type, tuple[object]]:
         """Pickle only the runs, since the comparison's experiment may not allow it."""
         return dict, (dict(self),)
+
+
+def _run_columns(entry: Entry, run: Run) -> dict[str, object]:
+    """Return the settings that identify a run in a data frame."""
+    about = run.description
+    shared = {WORKERS: str(about.workers), LR_SETTING: about.learning_rate}
+    return {"method": entry.label, "seed": about.seed, **shared, **entry._shown_values}
 
 
 def common_seconds(entries: Sequence[Entry]) -> float | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...grid.storage import CELLS_FOLDER
 from ...runs.curves import metric_label
 from ...runs.files import read_metrics
-from ...runs.outcome import ACCURACY_REACHED
+from ...runs.outcome import ACCURACY_REACHED, BARELY_TRAINED
 from ..ranking.design import Design, Outcome, Variant, evaluation_spacing
 from .pivot import recorded_metrics
 from .row import SEED
@@ -23,7 +23,7 @@ def design_of_sweep(sweep: Rows) -> Design:
                 row.values.get(SEED),
                 {name: row.get(name) for name in names},
                 row.error,
-                [row.shortfall],
+                list(filter(None, [row.shortfall, BARELY_TRAINED if row.barely_trained else ""])),
                 _cell_spacing(sweep, row.cell) if row.stop == ACCURACY_REACHED else {},
                 met_accuracy=row.stop == ACCURACY_REACHED,
             )

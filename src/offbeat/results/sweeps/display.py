@@ -12,7 +12,9 @@ from ...experiments.work import EQUAL_TIME_NOTE, Work, untimed_differences
 from ...grid.cell_names import Links, followers
 from ...runs.curves import PERCENT_METRICS, metric_label
 from ...runs.naming import setting_label, value_words
+from ...runs.setting_text import legend_label
 from ...util.errors import failure_of
+from ...util.notices import join_names
 from ..ranking.design import NONE_REMAINS
 from .overview import long_table, wide_table
 from .panels import column_label, fixed_text, panels_of, positions_of
@@ -287,7 +289,22 @@ class Display:
         total = len(self.selection.combinations)
         if total and (count := sum(not group.rows for group in self.groups.values())):
             sentences.append(f"No best value in {count} of {total} combinations: {NONE_REMAINS}.")
+        sentences.append(self._untrained_note)
         return " ".join(filter(None, [*sentences, self.shortfall, self.selection.note]))
+
+    @property
+    def _untrained_note(self) -> str:
+        """A sentence that names the combinations with runs that barely trained, or ""."""
+        if all(row.barely_trained for row in self.rows):
+            return "The model barely trained in every run."
+        names: list[str] = []
+        for key, group in grouped(as_shown(self.rows), self.varied).items():
+            count = sum(row.barely_trained for row in group.rows)
+            if count:
+                name = ", ".join(map(legend_label, self.varied, key)) or "these settings"
+                is_partial = count < len(group.rows)
+                names.append(f"{name} ({count} of {len(group.rows)} seeds)" if is_partial else name)
+        return f"The model barely trained with {join_names(names)}." if names else ""
 
     def _with_training(self, caption: str) -> str:
         """Add the optimizer, batch size and schedule, which only the captions of tables have."""

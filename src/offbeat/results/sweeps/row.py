@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from ...charts.summary import Summary
+from ...experiments.description import describe_saved
 from ...experiments.metrics import COLUMNS, GAP, PENALTY
 from ...runs.curves import budget_miss
 from ...runs.files import read_cell_run, read_metrics
 from ...runs.naming import without_replaced
 from ...runs.notes import other_notes
-from ...runs.outcome import stop_text, summarize_labels
+from ...runs.outcome import SHORTFALL_LABELS, has_flat_loss, stop_text, summarize_labels
 from ...runs.run import Run, load_run
 from ...textio.csv_output import write_rows
 from ...util.errors import error_fields
@@ -42,6 +43,7 @@ class Row:
         stop: the reason for stopping, in words.
         shortfall: how a run without an error fell short, such as "missed the target", or "".
         notes: the run's other warnings and remarks.
+        barely_trained: whether the run ended as planned, but its loss hardly fell.
     """
 
     cell: str
@@ -59,6 +61,7 @@ class Row:
     stop: str = ""
     shortfall: str = ""
     notes: tuple[str, ...] = ()
+    barely_trained: bool = False
 
     def get(self, metric: str) -> float:
         """Return the final value of any metric, or NaN."""
@@ -143,7 +146,11 @@ def fill_missing_fields(row: Row, folder: Path) -> Row:
     saved = {"loss": row.loss, "train_loss": row.get("train_loss"), **row.extra}
     upgraded = dict(saved)
     with suppress(AttributeError, KeyError, OSError, TypeError, ValueError):
-        read_cell_run(folder, [upgraded])
+        cell = read_cell_run(folder, [upgraded])
+        if not row.error and row.shortfall not in SHORTFALL_LABELS:
+            problem = describe_saved(cell.config, cell.record.get("description")).problem
+            is_flat = has_flat_loss(read_metrics(folder / "metrics.csv"), problem)
+            row = replace(row, barely_trained=is_flat)
     added = {name: value for name, value in upgraded.items() if name not in saved}
     return replace(row, others={**row.others, **added})
 

@@ -13,7 +13,9 @@ from typing import Any
 import cloudpickle
 
 from ...experiments.experiment import Experiment
+from ...experiments.metrics import Metrics
 from ...experiments.model_state import unsavable_entry
+from ...runs.files import read_cell_run, read_metrics
 from ...runs.origins import Origin, set_origin
 from ...runs.run import Run, load_run, load_run_of
 
@@ -27,6 +29,12 @@ def save_temporarily(run: Run, folder: Path) -> None:
         (folder / _BUFFERS_FILE).write_bytes(cloudpickle.dumps(run.buffers))
         run.buffers = {}
     run.save(folder)
+
+
+def _read_curve(folder: Path) -> list[Metrics]:
+    rows = [row.as_dict() for row in read_metrics(folder / "metrics.csv")]
+    read_cell_run(folder, rows)  # It upgrades the rows.
+    return [Metrics.from_dict(row) for row in rows]
 
 
 class SweepRuns(Sequence[Run]):
@@ -68,18 +76,25 @@ class SweepRuns(Sequence[Run]):
     def __getitem__(self, index: int | slice) -> Any:
         if isinstance(index, slice):
             return [self[k] for k in range(len(self))[index]]
-        folder = self.folders[index]
-        if self.is_temporary and not folder.exists():
-            raise ValueError(
-                "this sweep's runs were deleted, since it was light or this is a copy of its "
-                "result; to keep them, pass directory= and light=False to run_sweep"
-            )
+        folder = self._existing(self.folders[index])
         experiment = self._experiments.get(folder)
         run = load_run(folder) if experiment is None else load_run_of(experiment, folder)
         if self.is_temporary and (folder / _BUFFERS_FILE).exists():
             run.buffers = pickle.loads((folder / _BUFFERS_FILE).read_bytes())
         set_origin(run, self.origins.get(folder.name))
         return run
+
+    def curves(self) -> dict[str, list[Metrics]]:
+        """Return the evaluations of each cell, without loading its model or trace."""
+        return {folder.name: _read_curve(self._existing(folder)) for folder in self.folders}
+
+    def _existing(self, folder: Path) -> Path:
+        if self.is_temporary and not folder.exists():
+            raise ValueError(
+                "this sweep's runs were deleted, since it was light or this is a copy of its "
+                "result; to keep them, pass directory= and light=False to run_sweep"
+            )
+        return folder
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_experiments": {}}  # A problem may be large, or hold a lambda.
