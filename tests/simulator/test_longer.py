@@ -1,6 +1,7 @@
 """A saved simulation continues to a larger budget, and equals an uninterrupted run."""
 
 import functools
+import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -183,6 +184,21 @@ def test_a_refusal_changes_nothing(limits, message):
     files = sorted(Path("run").rglob("*"))
     with pytest.raises(ValueError, match=message):
         train(experiment, **limits)
+    assert sorted(Path("run").rglob("*")) == files
+
+
+def test_a_longer_run_refuses_a_schedule_that_has_changed_unseen(monkeypatch):
+    def scheduler(optimizer):
+        return torch.optim.lr_scheduler.ExponentialLR(optimizer, float(os.getenv("DECAY", "0.9")))
+
+    schedule = TorchSchedule(scheduler, every="step")
+    experiment = tiny(AsyncSGD(), budget=Budget(samples=400), schedule=schedule)
+    train(experiment, checkpoint=1000)
+    train(experiment, checkpoint=1000, samples=600)
+    files = sorted(Path("run").rglob("*"))
+    monkeypatch.setenv("DECAY", "0.8")
+    with pytest.raises(ValueError, match=r"is from before .*changed"):
+        train(experiment, checkpoint=1000, samples=800)
     assert sorted(Path("run").rglob("*")) == files
 
 

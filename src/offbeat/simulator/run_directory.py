@@ -233,7 +233,8 @@ def with_encoding_of_run(experiment: Experiment, directory: Path) -> Experiment:
 def finished_run(directory: Path, experiment: Experiment | None = None) -> Run | None:
     """Return the run in `directory` if there is nothing left to resume.
 
-    Its budget may be below that of `experiment`.
+    Its budget may be below that of `experiment`. Its inputs are then not checked, since the longer
+    run either starts over or checks those of its checkpoint.
 
     Raises:
         ValueError: if it cannot be read, or is a run of another experiment or of other inputs.
@@ -250,11 +251,11 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
         experiment = experiment.with_data_version(saved.get("data_version"))
         experiment = with_rule(experiment, saved_rule(saved), directory)
         experiment = with_saved_backward(experiment, saved)
-        experiment = require_same_or_longer(saved, experiment, "saved run", directory)
-        if not _is_reusable(directory, run, experiment):
+        shorter = require_same_or_longer(saved, experiment, "saved run", directory)
+        if shorter is experiment and not _is_reusable(directory, run, experiment):
             return None
-        run.experiment = experiment
-        run.notes = with_class_notes(run.notes, experiment)
+        run.experiment = shorter
+        run.notes = with_class_notes(run.notes, shorter)
     return run
 
 

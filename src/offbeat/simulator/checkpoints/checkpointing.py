@@ -121,7 +121,6 @@ class Checkpointing:
             say(f"the longer run starts from the beginning, because {reason}")
             return None if every is None else cls(directory, every)
         checkpointing.directory = directory
-        copy_history(kept, directory)
         return checkpointing
 
     def remove(self) -> None:
@@ -282,6 +281,8 @@ class Checkpointing:
             setup.speedups.restore_fusion(fuse=fusion != "off", defer=fusion == _DEFERRED)
             vars(setup).pop("evaluation", None)
             simulation.gradients.renew()
+        if saved.path and saved.path.is_relative_to(self.directory / CONTINUATION_FOLDER):
+            copy_history(self.directory / CONTINUATION_FOLDER, self.directory)
         try:
             differing = state.load(simulation, saved)
             history.load(saved.history)
