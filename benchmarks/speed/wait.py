@@ -90,7 +90,7 @@ def by_hand(
     net = job.model()
     x, y = train
     steps = job.epochs * len(x) // BATCH_SIZE
-    live = list(net.parameters())
+    live: list[Tensor] = list(net.parameters())
     server = [p.detach().clone() for p in live] if is_async else live
     stale = [[p.detach().clone() for p in live] for _ in range(WORKERS * is_async)]
     optimizer = torch.optim.SGD(server, rate)
