@@ -148,7 +148,8 @@ def test_a_run_with_only_a_training_loss_is_reported_and_exported(base, tmp_path
     page = offbeat.write_report(tmp_path, tmp_path / "r.html").read_text("utf-8")
     assert "SGD (real) ends at training loss 1.500." in page
     paths = export_results(tmp_path, "document", tmp_path / "out")
-    assert [path.name for path in paths] == ["train_loss.pdf", "results.tex", "main.tex"]
+    names = [path.name for path in paths]
+    assert names == ["train_loss.pdf", "results.tex", "setup.tex", "main.tex"]
     assert "test loss" not in paths[1].read_text("utf-8").lower()
     assert "training loss" in offbeat.compare_runs(tmp_path)._repr_html_()
 
