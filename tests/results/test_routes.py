@@ -100,7 +100,7 @@ def test_a_reference_that_left_no_run_stays_the_reference(tmp_path):
     over = {"optimizer": [partial(broken), torch.optim.Adam, torch.optim.SGD]}
     for source in routes(sweep(AsyncSGD(), over, directory=tmp_path), tmp_path):
         notes = effect(source, "optimizer").to_dataframe()["note"]
-        assert list(notes) == ["failed", "no reference", "no reference"]
+        assert list(notes) == ["failed", *["no reference, barely trained"] * 2]
 
 
 def test_rows_with_equal_settings_stay_apart(tmp_path):
