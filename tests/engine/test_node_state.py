@@ -19,8 +19,8 @@ from offbeat.cluster import Cluster
 from offbeat.core.messages import message
 from offbeat.core.method import Method
 from offbeat.core.node import Node
-from offbeat.encoding import EncodingError, encode
-from offbeat.engine.node_state import CaptureError, capture, read_state, restore
+from offbeat.encoding import EncodingError, encode, type_name
+from offbeat.engine.node_state import CaptureError, NodeState, capture, read_state, restore
 from offbeat.engine.tasks import Finished
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.methods import (
@@ -741,3 +741,8 @@ def test_documented_examples_read_a_node_checkpoint(tmp_path: Path, monkeypatch,
     assert capsys.readouterr().out == "2 (2,) 0.05\n"
     layout = simulation.setup.layout
     assert torch.equal(layout.flatten(list(model.parameters())), simulation.nodes[0].parameters)
+
+
+def test_a_state_is_stored_under_a_fixed_name():
+    """The checksums in checkpoints, and the time that a join takes, depend on its bytes."""
+    assert type_name(NodeState) == "offbeat.runtime.engine.node_state:NodeState"

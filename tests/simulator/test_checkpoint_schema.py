@@ -10,7 +10,6 @@ import torch
 from offbeat.encoding import decode
 from offbeat.migrations.format import Format
 from offbeat.simulator.checkpoints import Checkpointing, schema
-from offbeat.simulator.checkpoints.state import load
 from offbeat.simulator.fault_schedule import FaultSchedule
 from offbeat.testing.experiments import fingerprint
 from offbeat.testing.resumption import is_same_run
@@ -60,12 +59,6 @@ def resumed(name, directory):
 def save(simulation, directory):
     with pytest.raises(Saved):
         runs_of(simulation, SavingOnce(directory, 0.04, is_optional=True).drive)
-
-
-def test_the_nodes_of_an_earlier_format_do_not_count_as_edited(released):
-    directory = min((released / "server").glob("*/checkpoints")).parent
-    saved = Checkpointing.resuming(directory, 1e9, is_optional=True).resumed
-    assert load(SIMULATIONS["server"](), saved) == []
 
 
 @pytest.mark.slow

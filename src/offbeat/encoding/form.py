@@ -11,6 +11,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from ..migrations.class_names import stored_class_name
 from ..system.allocator import HUGE_FROM_BYTES
 
 METADATA_KEY = "offbeat"
@@ -62,7 +63,7 @@ def type_name(cls: type) -> str:
     """Return the name under which a class is stored: `module:qualname`."""
     # In a process started by multiprocessing, __main__ is called __mp_main__.
     module = "__main__" if cls.__module__ == "__mp_main__" else cls.__module__
-    return f"{module}:{cls.__qualname__}"
+    return stored_class_name(f"{module}:{cls.__qualname__}")
 
 
 def is_named_tuple(cls: Any) -> bool:

@@ -43,9 +43,7 @@ def _add_correction(name: str, fields: Fields) -> None:
 
 
 def _add_states_and_schedule(name: str, fields: Fields) -> None:
-    """This also drops the nodes' checksums, which cover the earlier modules of their classes."""
     if name == ROOT:
-        fields["nodes"] = [(node, surroundings, None) for node, surroundings, _ in fields["nodes"]]
         fields["gradients"]["python_states"] = None
         fields["parts"]["simulation"]["evaluates_frequently"] = True
 

@@ -123,7 +123,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
     differing: list[int] = []
     for node, surroundings, expected in runtime["nodes"]:
         surroundings.restore(simulation, node)
-        if expected is not None and _checksum(simulation, node) != expected:
+        if _checksum(simulation, node) != expected:
             differing.append(node.rank)
     simulation.gradients.load(runtime["gradients"])
     simulation.setup.notes[:] = read_notes(runtime)
