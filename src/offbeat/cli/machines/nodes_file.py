@@ -25,6 +25,7 @@ from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.command_options import Arguments, option_text
+from ...migrations.configs import CONFIG
 from ...real.processes.coordination.remote_machines import RendezvousSettings
 from ...real.transport.wire.addresses import address_towards
 from ...textio.text import read_lines
@@ -217,8 +218,8 @@ def _address_towards(name: str) -> str:
 
 def _remote_options(arguments: Arguments) -> list[str]:
     """Return the options that give another machine the same experiment."""
-    # A config without a path is forwarded as its settings.
+    # A config without a path is forwarded as its settings, which are in today's format.
     files = zip(arguments.paths, arguments.files, strict=True)
-    options = [("config", path or settings) for path, settings in files]
+    options = [("config", path or CONFIG.entry() | settings) for path, settings in files]
     options += arguments.without(*_NOT_FORWARDED).options
     return [f"--{name}={option_text(value)}" for name, value in options]
