@@ -228,7 +228,7 @@ def test_the_final_figure_has_every_row_against_either_varied_setting():
         assert (chart.x, chart.names) == (axis, names)
         assert "1 Mbit/s links" in chart.caption
         (panel,) = chart.panels
-        assert panel.references.popitem()[0] == "Mine: no value"
+        assert panel.references.popitem()[0] == "Mine, workers 2: no value"
         means = [mark.mean for series in panel.series for mark in series.marks]
         assert sorted([*means, *panel.references.values()]) == losses
 

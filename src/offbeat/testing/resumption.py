@@ -109,9 +109,9 @@ class _Stopping(Checkpointing):
         super()._write(*arguments, **keywords)
         raise _Stopped
 
-    def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> None:
+    def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> bool:
         """Restore a checkpoint, and record the most rounds and gradients that a worker repeats."""
-        super()._restore(simulation, history, saved)
+        is_longer = super()._restore(simulation, history, saved)
         assert not self.notes, self.notes[0]
         types, workers = simulation.method.messages, simulation.setup.workers
         rounds = [
@@ -121,3 +121,4 @@ class _Stopping(Checkpointing):
         ]
         gradients = Counter(request.node.rank for request in simulation.gradients._jobs)
         self.repeated.append((max(rounds, default=0), max(gradients.values(), default=0)))
+        return is_longer
