@@ -270,5 +270,5 @@ def test_a_sweep_prints_as_its_table(results):
 def test_a_table_without_a_target_says_how_to_get_one():
     bowl = offbeat.problems.Objective(function=lambda w: w @ w, start=torch.ones(2))
     result = offbeat.compare_methods([AsyncSGD()], bowl, tune="none", seeds=[0], **SETTINGS)
-    with pytest.raises(ValueError, match='or compare with target="loss"'):
+    with pytest.raises(ValueError, match='compare_runs with target="loss"'):
         result.table(["seconds_to_target"])

@@ -8,7 +8,7 @@ import torch
 import offbeat
 from offbeat import Budget, Cluster
 from offbeat.methods import SGD, AllReduceSGD, Hogwild
-from offbeat.problems import LeastSquares
+from offbeat.problems import Digits, LeastSquares
 
 METHODS = (Hogwild, AllReduceSGD)
 WORKERS = (1, 2, 4)
@@ -86,3 +86,14 @@ def test_tables_figures_and_exports_share_a_baseline(tmp_path):
 def test_a_baseline_must_name_one_row(name):
     with pytest.raises(ValueError, match=r"unknown baseline .* from 'Hogwild, workers 1'"):
         compared([simulate(Hogwild, n, 0.01) for n in WORKERS], baseline=name)
+
+
+@pytest.mark.parametrize(("problem", "hard"), [(LeastSquares(), "loss=1e-9"), (Digits(), 1.0)])
+def test_a_speedup_without_a_reached_target_is_refused_with_a_remedy(problem, hard):
+    settings = {"cluster": Cluster(workers=2), "budget": Budget(samples=320)}
+    runs = [offbeat.simulate(method(), problem, **settings) for method in METHODS]
+    plain = offbeat.compare_runs(runs, baseline="Hogwild")
+    for result in plain, offbeat.compare_runs(runs, target=hard):
+        with pytest.raises(ValueError, match=f"'speedup' needs a target .*\"{plain.measure}\""):
+            result.table(["loss", "speedup"])
+    assert "speedup" in offbeat.compare_runs(plain, target=plain.measure).table(["speedup"]).head

@@ -218,3 +218,18 @@ def test_stages_of_a_live_run_are_named_by_their_progress():
         assert "version" not in str(joined) + str(joined.notes)
     unrelated = replace(first[0], trace=second[0].trace)
     assert "version 2" in str(offbeat.compare_runs([unrelated, first[1]]))
+
+
+def test_a_join_names_the_rows_that_alone_were_not_tuned():
+    def note(*sources):
+        return offbeat.compare_runs(sources).table().note
+
+    tuned = compare([AllReduceSGD()], rates=[0.01, 0.1], tuning_seeds=[7], directory="tuned")
+    inherited = compare([AllReduceSGD()], tuned=tuned, directory="inherited")
+    untuned = compare([AsyncSGD()], tune="none", directory="untuned")
+    for sources in (tuned, untuned), (inherited, untuned), ("tuned", "untuned"):
+        assert ". AsyncSGD: not tuned, which favors the rows that were" in note(*sources)
+    other = compare([LocalSGD(local_steps=2)], rates=[0.01, 0.1], tuning_seeds=[7])
+    assert "not tuned" not in note("inherited", other)
+    assert "not tuned" not in note(offbeat.simulate(tuned.tuned_experiment()), other)
+    assert "not tuned" not in note(untuned, compare([AllReduceSGD()], tune="none"))

@@ -130,8 +130,11 @@ def test_every_route_marks_the_rows_of_a_sweep_that_barely_trained(tmp_path):
     over = {"optimizer.lr": [0.05, 1e-4], "seed": [0, 1]}
     options = {"problem": LeastSquares(dimension=2, batch_size=1), "directory": tmp_path}
     rows = sweep(AllReduceSGD(), over, **options)
-    for source in routes(rows, tmp_path):
-        assert list(effect(source, "optimizer.lr").to_dataframe()["note"]) == ["", "barely trained"]
+    analysis = offbeat.analyze(rows, measures=["eigenvalues"])
+    assert analysis.table()["runs that fell short"] == ["-", "barely trained"]
+    for source in [*routes(rows, tmp_path), analysis]:
+        found = effect(source, "optimizer.lr", on="loss")
+        assert list(found.to_dataframe()["note"]) == ["", "barely trained"]
     light = sweep(AllReduceSGD(), over, options["problem"], light=True)
     for each in (rows, light, load_sweep(tmp_path), sweep(AllReduceSGD(), over, **options)):
         assert "The model barely trained with lr 0.0001." in text(each)

@@ -33,7 +33,7 @@ from ..rows.provenance import Record
 from ..rows.target import DEFAULT_TARGET, Mode, Target, usable_target
 from ..rows.target import incomplete as incomplete
 from .answer import Standings
-from .table import ResultsTable
+from .table import TARGET_COLUMNS, ResultsTable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -248,9 +248,19 @@ class Comparison:
         Args:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
             baseline: the name of the row that speedups refer to, such as a key of `runs`.
+
+        Raises:
+            ValueError: if a column is unknown, or needs a target that is missing or too hard.
         """
         comparison = self._with_baseline(baseline)
         results = comparison.summary if columns else comparison.ranked
+        shown = results.nonempty_columns(*TARGET_COLUMNS)
+        empty = [name for name in columns or () if name in TARGET_COLUMNS and name not in shown]
+        if empty and not all(map(incomplete, results.runs)):
+            raise ValueError(
+                f"the column {empty[0]!r} needs a target that the runs reach; for the best value "
+                f'that all reach, pass this result to compare_runs with target="{self.measure}"'
+            )
         return results.table(columns)
 
     def _with_baseline(self, name: object) -> Comparison:

@@ -44,7 +44,7 @@ VALUE_EDGE_NOTE = "* at the edge of the grid: a better value may lie outside it"
 FORMATS = {"loss_gap": "z.4f"}
 """Fixed formats of metrics. A script's gap to another method is often only rounding error."""
 
-_TARGET_COLUMNS = ("seconds_to_target", "epochs_to_target", "samples_to_target", "speedup")
+TARGET_COLUMNS = ("seconds_to_target", "epochs_to_target", "samples_to_target", "speedup")
 
 Cell = tuple[str, float]
 """A table cell's text and sort value. If the value is NaN, a numeric text is used to sort."""
@@ -359,7 +359,17 @@ class ResultsTable:
                 f"The target has no effect, since the problem has no {metric_label(target.metric)}"
                 f"; methods are compared on {metric_label(self.measure)}"
             )
-        return notes + self._effort_notes() + mixed_rule_notes(self.runs) + machine_notes(self.runs)
+        notes += self._untuned_notes() + self._effort_notes()
+        return notes + mixed_rule_notes(self.runs) + machine_notes(self.runs)
+
+    def _untuned_notes(self) -> list[str]:
+        """Return a note if rows of comparisons with and without tuning were joined."""
+        rows = [(name, e) for name, e in zip(self._names, self.entries, strict=True) if e.runs]
+        # Loose runs and sweeps have no request, and their values may come from any tuning.
+        untuned = join_names(n for n, e in rows if e._record.request.metric and not e._is_tuned)
+        if untuned and any(entry._record.is_selected for _, entry in rows):
+            return [f"{untuned}: not tuned, which favors the rows that were"]
+        return []
 
     def _effort_notes(self) -> list[str]:
         """Return a note if rows that several comparisons tuned had unequal numbers of trials."""
@@ -479,7 +489,7 @@ class ResultsTable:
             # If no run improved, a target that only names a metric has no value.
             is_requested = self._requested and self._requested.metric == self.measure
             blank = Column("", [_BLANK] * len(self.entries))
-            return dict.fromkeys(_TARGET_COLUMNS, blank) if is_requested else {}
+            return dict.fromkeys(TARGET_COLUMNS, blank) if is_requested else {}
         threshold = self.goal.threshold
 
         def duration(unit: str) -> Column:
