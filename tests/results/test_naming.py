@@ -168,8 +168,8 @@ def test_a_comparison_varies_a_setting_of_the_methods_that_have_it(capsys):
 
 @pytest.mark.slow
 def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
-    line = f"compare AllReduceSGD --workers 1 --rates 0.01,0.1 --seeds 0 {SMALL} --out out"
-    varying = "--varying optimizer=LARS,LAMB --varying problem.batch_size=32,64"
+    line = f"compare AllReduceSGD --workers 1 --rates 0.01,0.1 --extend 0 {SMALL} --out out"
+    varying = "--seeds 0 --varying optimizer=LARS,LAMB --varying problem.batch_size=32,64"
     assert main([*line.split(), *varying.split(), "--trials", "3"]) == 0
     said = capsys.readouterr()
     assert "--trials has no effect with the default search" in said.err
