@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,9 +14,12 @@ from offbeat.cluster import Access, Backbone, Cluster, Constant, Fault, Lognorma
 from offbeat.collectives import cost
 from offbeat.compression import E3M0, QSGD, Half, Identity, RandomK, Sign, TopK
 from offbeat.core.method import Method
+from offbeat.core.suspensions import Gradient
 from offbeat.problems import Split, Supervised
 from offbeat.simulator.simulation import Simulation
+from offbeat.simulator.timing.costs import Costs
 from offbeat.simulator.timing.sizes import transformer_shapes
+from offbeat.tensors.parameters import SparseVector
 from offbeat.testing import small_experiment
 
 ALGORITHMS = ["ring", "whole-ring", "direct", "tree", "server", "shared"]
@@ -259,6 +263,16 @@ def test_only_an_unmodified_gradient_overlaps_with_the_backward_pass():
 
     for method in (Clipped(), m.LocalSGD(local_steps=1)):
         assert step_seconds(method, backward=0.6, **GIGABYTE) == close(2.5)
+
+
+def test_a_sparse_gradient_stays_sparse_until_it_is_all_reduced():
+    cluster, clock = replace(BASE, backward=0.6), SimpleNamespace(now=1000)
+    costs = Costs(cluster, None, clock, None)
+    values = SparseVector(size=9, indices=torch.tensor([2]), values=torch.ones(1))
+    gradient = Gradient(values, (0,), 0.0)
+    costs.end_gradient(0, gradient)
+    assert gradient._vector is None
+    assert costs.backward_time(0, gradient.dense) == 600
 
 
 # Work

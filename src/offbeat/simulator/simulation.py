@@ -626,6 +626,8 @@ class Simulation(Executor):
             self.costs.end_gradient(rank, gradient)
         self.scheduler.resume(task, gradient)
         self.scheduler.drain()
+        if self.costs is not None:
+            self.costs.release_gradient(rank)
 
     def _record_gradient(self, rank: int, began: int, loss: float) -> None:
         """Record a gradient that is completed now, before its worker receives it."""

@@ -43,7 +43,8 @@ class SparseVector:
 
     def dense(self) -> Tensor:
         """Return a new dense vector (d,)."""
-        return self.values.new_zeros(self.size).index_copy_(0, self.indices, self.values)
+        vector = self.values.new_zeros(self.size).index_copy_(0, self.indices, self.values)
+        return vector.data  # With a new version counter, by which the simulator sees changes.
 
 
 def aligned_rows(like: Tensor, rows: int) -> Tensor:

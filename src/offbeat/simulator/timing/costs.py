@@ -33,7 +33,7 @@ class Processor:
     deferred: int = 0
     """The duration of work that interrupted the current gradient, which is added after it."""
     gradient: Gradient | None = None
-    """The latest gradient, until it is all-reduced."""
+    """The latest gradient, until it is all-reduced or its worker waits for something else."""
     gradient_version: int = 0
     """The gradient's version counter when it was computed, to detect later in-place changes."""
     last_step: int = -1
@@ -117,10 +117,16 @@ class Costs:
         if gradient is None:
             return
         if self._cluster.backward:
-            processor.gradient_version = _inplace_version(gradient.dense)
+            # Reading `dense` would build the whole vector of a sparse gradient.
+            processor.gradient_version = _inplace_version(gradient._vector)
         if deferred:
             processor.ready = max(processor.ready, now + deferred)
             self._trace.rows["work"].append((rank, now, now + deferred))
+
+    def release_gradient(self, rank: int) -> None:
+        """Forget a gradient that was not all-reduced at once, so that its memory can be freed."""
+        if rank in self.processors:
+            self.processors[rank].gradient = None
 
     def backward_time(self, rank: int, values: object) -> int:
         """Return the duration of the backward pass that has just produced `values`, or 0."""
