@@ -137,6 +137,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "real/loop/collective_calls.py",  # Names a call in messages.
         "experiments/identity/digest.py",
         "experiments/identity/definitions.py",
+        "experiments/identity/read_entries.py",
         "experiments/identity/syntax.py",
         "experiments/identity/variables.py",
         "experiments/identity/imported_code.py",

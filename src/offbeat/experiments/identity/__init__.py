@@ -7,6 +7,7 @@ Settings do not describe the user's code or data, so checksums do. Each decides 
   problems, `fixed_data` compares the data that it does not vary. `other_machines` has the rule for
   work from another machine, which compares a `tolerant` description instead. `named_rows` ties
   each row to its own checksums, and `simulator.probe` sees what no checksum can.
+  `read_entries` finds the entries of a config that do not count.
 - Are runs seeds of one experiment? `edits` compares the user's `definitions`, by their bytecode or
   across Pythons by their `syntax`, their `variables` (see `variable_record`), and the row of the
   sweep or comparison that each run came from (`origins`).

@@ -21,7 +21,9 @@ def with_rows(
     added: dict[str, dict[str, int | None]] = {}
     for name, entry, _ in _parts_of(rows, described):
         if counts[key_of(entry), entry.get("machine")] > 1:
-            added.setdefault(name, {})[entry["name"]] = _checksum(entry)
+            # An entry is not recorded if it differs from a saved one only in what is not read.
+            alike = (old for old in record["parts"] if old.get("read", ()) == entry.get("read"))
+            added.setdefault(name, {})[entry["name"]] = _checksum(next(alike, entry))
     return record | {"rows": added | record.get("rows", {})} if added else record
 
 

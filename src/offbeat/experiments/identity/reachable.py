@@ -34,6 +34,10 @@ class Reachable(Digester):
         self.generators: list[Any] = []
         self.digest(root)
 
+    def values(self) -> list[object]:
+        """Return the objects that were reached, other than scalars, text and arrays."""
+        return [value for value, _ in self._seen.values()]
+
     def digest(self, value: Any, *, files: bool = True) -> int:
         if isinstance(value, torch.Tensor | np.ndarray | str):
             return 0

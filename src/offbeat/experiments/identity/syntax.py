@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import CodeType
+from typing import Any
 
 from ...util.file_cache import checksum, file_cache
 from ...util.user_code import WithoutDocstrings
@@ -42,13 +43,19 @@ def function_syntax(code: CodeType) -> int | None:
     arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     if is_generated(code):
         return crc(arguments)
+    body = function_body(code)
+    return None if body is None else crc(arguments, _tree_checksum(body))
+
+
+def function_body(code: CodeType) -> Any:
+    """Return the statements of a function or the expression of a lambda, if it has a source."""
     linecache.checkcache(code.co_filename)
     source = "".join(linecache.getlines(code.co_filename))
     flags = code.co_flags & __future__.annotations.compiler_flag  # A cell inherits this import.
     with suppress(*_UNREADABLE):
         for compiled, body in _functions_in(source, flags).get(code.co_name, ()):
             if summarize_code(compiled)[0] == summarize_code(code)[0]:
-                return crc(arguments, body)
+                return body
     return None
 
 
@@ -58,8 +65,8 @@ def is_generated(code: CodeType) -> bool:
 
 
 @functools.lru_cache(maxsize=64)
-def _functions_in(source: str, flags: int) -> dict[str, list[tuple[CodeType, int]]]:
-    """Return the bytecode and the checksum of the body of each function, by its name."""
+def _functions_in(source: str, flags: int) -> dict[str, list[tuple[CodeType, Any]]]:
+    """Return the bytecode and the body of each function, by its name."""
     flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
     with warnings.catch_warnings(action="ignore"):  # Python has shown them already.
         tree = ast.parse(source)
@@ -68,8 +75,8 @@ def _functions_in(source: str, flags: int) -> dict[str, list[tuple[CodeType, int
         units = [tree, *(ast.Module([statement], []) for statement in tree.body)]
         modules = [compile(unit, "", "exec", flags, dont_inherit=True) for unit in units]
     WithoutDocstrings().visit(tree)
-    bodies = {line: _tree_checksum(node.body) for line, node in by_line.items()}
-    functions: dict[str, list[tuple[CodeType, int]]] = {}
+    bodies = {line: node.body for line, node in by_line.items()}
+    functions: dict[str, list[tuple[CodeType, Any]]] = {}
     for code in (code for module in modules for code in nested_code(module)):
         if code.co_firstlineno in bodies:
             functions.setdefault(code.co_name, []).append((code, bodies[code.co_firstlineno]))
