@@ -61,7 +61,7 @@ def test_the_command_drops_journals(tmp_path, capsys):
     assert main([*line.split(), "--out", str(tmp_path)]) == 0
     out = capsys.readouterr().out
     assert "2 real workers" in out
-    assert "wall-clock seconds" in out
+    assert "Wall-clock seconds" in out
     assert not [*tmp_path.rglob("journals"), *tmp_path.rglob("trace.npz")]
 
 
