@@ -99,7 +99,7 @@ def test_every_command_runs(page: str, workplace: Path):
     text = PAGES[page]
     if page == "how-to/five-experiments.md":
         # Further seeds and rates would take minutes, and run no new code.
-        short_search = "--tuning_seeds 1 --rates 0.01,0.03 --extend 0"
+        short_search = "--seeds 0 --tuning_seeds 1 --rates 0.01,0.03 --extend 0"
         text = text.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", short_search)
     save_files(text)
     for command in runnable(text):
