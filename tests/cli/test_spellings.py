@@ -111,7 +111,8 @@ def test_python_api_accepts_cluster_presets_and_files_and_a_sweep_becomes_a_data
         base, over={"seed": [0, 1]}, directory=tmp_path / "sweep"
     ).to_dataframe()
     header = (tmp_path / "sweep" / "sweep.csv").read_text().splitlines()[0]
-    assert (list(table.columns), list(table["seed"])) == (header.split(","), [0, 1])
+    assert list(table.columns) == [*header.split(","), "method", "cluster.workers", "optimizer.lr"]
+    assert list(table["seed"]) == [0, 1]
     with pytest.raises(ValueError, match="did you mean one-straggler"):
         offbeat.simulate(SGD(), cluster="one-stragler")
 
