@@ -38,7 +38,7 @@ def test_runs_with_different_delays_end_at_one_training_loss(slow):
         run = simulate(AsyncSGD(), cluster=Cluster(workers=4, slow=slow), seed=seed, train_loss=0.2)
         assert 0.19 <= run.metrics[-1].train_loss <= 0.2
         assert not run.notes
-        assert not replace(run, mode="processes").notes
+        assert not replace(run, mode="processes", notes=[]).notes
 
 
 @pytest.mark.parametrize("method", [AsyncSGD(), AllReduceSGD(), DPSGD(), StochasticGradientPush()])
@@ -66,7 +66,7 @@ def test_a_run_that_jumps_past_the_range_says_where_it_ended():
     assert run.notes[-1].startswith(
         f"the run ended at training loss {run.metrics[-1].train_loss:.4g}, not at its target"
     )
-    real_note = replace(run, mode="processes").notes[-1]
+    real_note = replace(run, mode="processes", notes=[]).notes[-1]
     assert f"ended at training loss {run.metrics[-1].train_loss:.4g}" in real_note
     assert real_note.endswith("a real run trains on while it is evaluated")
 
