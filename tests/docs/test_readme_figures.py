@@ -1,6 +1,7 @@
 """Recompute the headline figures of the README and the manual from the committed result files."""
 
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -9,6 +10,7 @@ import pytest
 from tests.docs.pages import ROOT
 
 BENCHMARKS = ROOT / "benchmarks" / "results"
+PERFORMANCE = "docs/reference/performance"
 
 
 def page(name: str) -> str:
@@ -40,10 +42,18 @@ def test_speed_against_a_plain_loop():
 
 def test_speed_against_each_methods_own_loop():
     cases = json.loads((BENCHMARKS / "against_loops.json").read_text()).values()
-    for loop, pages in (("own", ["README"]), ("plain", [])):
+    for loop in ("own", "plain"):
         ratios = [np.median(method[loop]) for case in cases for method in case.values()]
-        for name in ("docs/reference/performance", *pages):
-            assert f"{min(ratios):.1f} to {max(ratios):.1f} times as long" in page(name)
+        text = f"{min(ratios):.1f} to {max(ratios):.1f} times as long"
+        assert text in page("docs/reference/performance")
+
+
+def test_the_wait_with_default_options():
+    rows = re.findall(r"\| (One run|A tuned)[^|]*\|[^|]*\|[^|]*\| ([\d.]+) ", page(PERFORMANCE))
+    for job in ("One run", "A tuned"):
+        low, high = sorted(ratio for name, ratio in rows if name == job)
+        assert f"{low} to {high} times as long" in page("README")
+        assert f"{low} to {high} times as long" in page(PERFORMANCE)
 
 
 def test_wall_time_on_two_cores():
