@@ -9,6 +9,7 @@ import offbeat
 from offbeat.cli import main
 from offbeat.compare import HALF_DECADES, Trial, best_rate
 from offbeat.compare.storage.directory import saved_manifest
+from offbeat.compare.tuning.margin_race import as_margin_race
 from offbeat.compare.tuning.race import as_race
 from offbeat.compare.tuning.search import HalfDecadeSearch, RateSearch
 from offbeat.methods import SGD
@@ -111,19 +112,32 @@ def test_a_saved_race_continues_as_a_grid_on_rates_that_include_its_selection(tm
     assert saved_manifest(tmp_path)["tune"] == "grid"
 
 
-def test_a_race_of_an_earlier_release_repeats_its_trials(tmp_path):
-    # The earlier rule tried the whole grid if all rates scored alike.
-    first = compare(directory=tmp_path, tune="grid", tuning_seeds=[7, 8])
+def test_an_unfinished_race_of_an_earlier_release_keeps_its_rule(tmp_path):
+    compare(directory=tmp_path, tune="grid", tuning_seeds=[7, 8])
     earlier = {"format": 1, "tune": "race"}
     upgrade_manifest(earlier, "comparison.yaml")
     assert earlier[MARGIN_RACE_KEY]
-    path, runs = tmp_path / "comparison.yaml", saved_runs(tmp_path)
+    path = tmp_path / "comparison.yaml"
     path.write_text(path.read_text().replace("tune: grid", f"tune: race\n{MARGIN_RACE_KEY}: true"))
-    again = compare(directory=tmp_path)
-    assert (trials(again), again.table()) == (trials(first), first.table())
+    for table in ("comparison.csv", "grid.csv"):
+        (tmp_path / table).unlink()
+    finished = compare(directory=tmp_path)
+    # Today's race starts with three of these rates.
+    assert {rate for rate, _ in trials(finished)} >= set(HALF_DECADES)
+    runs = saved_runs(tmp_path)
+    assert trials(compare(directory=tmp_path)) == trials(finished)
     assert saved_runs(tmp_path) == runs
-    with pytest.raises(ValueError, match="cannot take another value of extend"):
-        compare(directory=tmp_path, extend=9)
+
+
+def test_the_earlier_rule_gives_further_seeds_to_all_rates_near_the_leader():
+    losses = {0.01: 1.1, 0.1: 1.5, 1.0: 1.0}
+    race = as_margin_race(RateSearch(label="", space={"rate": list(losses)}), 3, "loss")
+    for proposed in race.rounds():
+        for values in proposed:
+            (seed,) = race.next_seeds(values, range(3))
+            rate = values["rate"]
+            race.trials.append(Trial(label="", rate=rate, seed=seed, loss=losses[rate]))
+    assert Counter(trial.rate for trial in race.trials) == {0.01: 3, 0.1: 1, 1.0: 3}
 
 
 def test_a_race_cannot_stop_trials_early():

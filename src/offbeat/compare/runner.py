@@ -13,6 +13,7 @@ from ..experiments.experiment import Experiment
 from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
+from ..migrations.grids import MARGIN_RACE_KEY
 from ..results.ranking.results import Comparison, Entry, Trial, common_seconds
 from ..results.rows.build_provenance import with_record
 from ..results.rows.entries import rate_had_no_effect
@@ -31,9 +32,11 @@ from ..util.progress import Counter, count_runs
 from .grids import Grids
 from .storage.directory import (
     open_comparison_directory,
+    saved_manifest,
 )
 from .storage.replacement import start_replacing
 from .storage.sampled import keep_sampled_points
+from .tuning.margin_race import as_margin_race
 from .tuning.options import SearchOptions
 from .tuning.race import as_race
 from .tuning.search import RateSearch, best_trial, score_rate
@@ -79,6 +82,11 @@ class ComparisonRunner:
         )
         if options.tune != "race":
             return searches
+        if MARGIN_RACE_KEY in saved_manifest(plan.directory):
+            return {
+                name: as_margin_race(search, len(seeds.trials), plan.goal.metric)
+                for name, search in searches.items()
+            }
         return {name: as_race(search, len(seeds.trials)) for name, search in searches.items()}
 
     def open_directory(self, locked: ExitStack) -> None:

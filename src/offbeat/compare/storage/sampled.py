@@ -1,7 +1,4 @@
-"""Keep the points of a search that may not propose them again.
-
-Another version of Optuna samples other points, and an earlier race followed another rule.
-"""
+"""Keep the points that Optuna sampled, since another version of it proposes others."""
 
 from __future__ import annotations
 
@@ -10,7 +7,6 @@ from contextlib import suppress
 from typing import Any
 
 from ...grid.search import Values
-from ...migrations.grids import MARGIN_RACE_KEY
 from ...results.ranking.results import Entry
 from ...results.reading.comparison_files import entries_from_tables
 from ...results.rows.settings import settings_as_text
@@ -23,12 +19,8 @@ def keep_sampled_points(plan: Plan, searches: Mapping[str, RateSearch]) -> None:
 
     They are copied from the tables to the manifest, as a call may leave a row out of the tables.
     """
-    if plan.directory is None or not plan.manifest:
+    if plan.directory is None or not plan.manifest or plan.manifest["tune"] != "optuna":
         return
-    is_race = plan.manifest["tune"] == "race" and MARGIN_RACE_KEY in plan.manifest
-    if not is_race and plan.manifest["tune"] != "optuna":
-        return
-    seeds = plan.tuning_seeds.trials if is_race else plan.tuning_seeds.trials[:1]
     shown: dict[str, Entry] = {}
     with suppress(ValueError):  # The tables are damaged.
         entries = entries_from_tables(plan.directory).values()
@@ -37,10 +29,10 @@ def keep_sampled_points(plan: Plan, searches: Mapping[str, RateSearch]) -> None:
     for row in plan.manifest["rows"]:
         entry = shown.get(row["name"])
         if entry and entry.rate is not None:
-            trials = (each for each in entry.trials if each.seed in seeds)
+            trials = (each for each in entry.trials if each.seed == plan.tuning_seeds.trials[0])
             row["sampled"] = [{"rate": each.rate, **dict(each.settings)} for each in trials]
         search = searches.get(row["name"])
-        if search and "sampled" in row and (is_race or len(row["sampled"]) == search.size):
+        if search and len(row.get("sampled", ())) == search.size:
             search.points = [_values_of(point, search.space) for point in row["sampled"]]
 
 

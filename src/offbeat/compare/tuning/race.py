@@ -26,13 +26,10 @@ class Race(RateSearch):
 
     def next_seeds(self, values: Values, seeds: Sequence[int]) -> Sequence[int]:
         done = self._seeds_done(values)
-        # Saved points are listed once for each seed.
-        return seeds[done:] if done and not self.points else [seeds[done]]
+        return seeds[done:] if done else [seeds[0]]
 
     def rounds(self) -> Iterator[list[Values]]:
-        if self.points:
-            self.space["rate"] = sorted({point["rate"] for point in self.points})
-        for proposed in super().rounds() if self.points else self._race():
+        for proposed in self._race():
             yield proposed
             self.scores = [(_values_of(p[0]), rank_point(p)) for p in trials_by_point(self.trials)]
 
