@@ -18,6 +18,9 @@ from tests.support.workplace import enter_workplace
 DOCS = ROOT / "docs"
 FILES = sorted([*DOCS.rglob("*.md"), *DOCS.glob("*/*.ipynb")])
 PAGES = {page.relative_to(DOCS).as_posix(): markdown(page) for page in FILES}
+# Programs that users may have copied from the manual, and that it has no room for.
+KEPT = {f"programs/{page.name}": markdown(page) for page in ROOT.glob("tests/docs/programs/*.md")}
+PROGRAMS = PAGES | dict(sorted(KEPT.items()))
 OTHER_PAGES = (
     "README.md",
     "CHANGELOG.md",
@@ -93,10 +96,10 @@ def test_example_config_builds_an_experiment(example: Path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page, text in PAGES.items() if runnable(text)])
+@pytest.mark.parametrize("page", [page for page, text in PROGRAMS.items() if runnable(text)])
 @pytest.mark.timeout(600)  # A page can have a dozen commands that train.
 def test_every_command_runs(page: str, workplace: Path):
-    text = PAGES[page]
+    text = PROGRAMS[page]
     if page == "how-to/five-experiments.md":
         # Further seeds and rates would take minutes, and run no new code.
         short_search = "--seeds 0 --tuning_seeds 1 --rates 0.01,0.03 --extend 0"
@@ -104,21 +107,23 @@ def test_every_command_runs(page: str, workplace: Path):
     save_files(text)
     for command in runnable(text):
         assert main(command[1:]) in (0, None), shlex.join(command)
-    for figure in re.findall(r"^\*`(\S+\.png)`", PAGES[page], re.MULTILINE):
+    for figure in re.findall(r"^\*`(\S+\.png)`", PROGRAMS[page], re.MULTILINE):
         assert Path(figure).is_file()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in PAGES if blocks(PAGES[page]) and page != SCRIPT])
+@pytest.mark.parametrize(
+    "page", [page for page in PROGRAMS if blocks(PROGRAMS[page]) and page != SCRIPT]
+)
 def test_every_python_block_runs(page: str, workplace: Path):
     names = {"__name__": "docs"}
-    for block in blocks(PAGES[page]):
+    for block in blocks(PROGRAMS[page]):
         exec(compile(block, f"docs/{page}", "exec"), names)
 
 
 @pytest.mark.slow
 def test_the_guide_for_a_new_method_runs_as_a_script(workplace: Path):
-    Path("guide.py").write_text("\n".join(blocks(PAGES[SCRIPT])), encoding="utf-8")
+    Path("guide.py").write_text("\n".join(blocks(PROGRAMS[SCRIPT])), encoding="utf-8")
     done = subprocess.run([sys.executable, "guide.py"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert "edge of the grid" not in done.stdout
