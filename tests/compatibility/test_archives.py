@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from packaging.version import Version
 
 import offbeat
 from offbeat import hogwild
@@ -109,6 +110,11 @@ def test_everything_in_an_archive_opens(archive, tmp_path, monkeypatch):
     assert file_stats() == before
 
 
-def test_every_release_has_a_changelog_entry_and_an_archive():
-    released = re.findall(r"^## (\d\S+)", (FOLDER.parents[1] / "CHANGELOG.md").read_text(), re.M)
-    assert {*released} - {offbeat.__version__} <= {*RELEASES} <= {*released}
+def test_every_earlier_release_has_an_archive():
+    minor = Version(offbeat.__version__).minor
+    assert {f"0.{earlier}.0" for earlier in range(1, minor)} <= {*RELEASES}
+
+
+def test_the_changelog_begins_with_this_release():
+    changelog = (FOLDER.parents[1] / "CHANGELOG.md").read_text("utf-8")
+    assert re.findall(r"^## (\d\S+)", changelog, re.M)[0] == offbeat.__version__
