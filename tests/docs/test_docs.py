@@ -100,15 +100,24 @@ def test_example_config_builds_an_experiment(example: Path):
 @pytest.mark.timeout(600)  # A page can have a dozen commands that train.
 def test_every_command_runs(page: str, workplace: Path):
     text = PROGRAMS[page]
-    if page == "how-to/five-experiments.md":
-        # Further seeds and rates would take minutes, and run no new code.
-        short_search = "--seeds 0 --tuning_seeds 1 --rates 0.01,0.03 --extend 0"
-        text = text.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", short_search)
     save_files(text)
     for command in runnable(text):
         assert main(command[1:]) in (0, None), shlex.join(command)
     for figure in re.findall(r"^\*`(\S+\.png)`", PROGRAMS[page], re.MULTILINE):
         assert Path(figure).is_file()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_five_experiments_draw_their_figures(workplace: Path):
+    script = Path("examples/five_experiments.sh").read_text()
+    # Further seeds and rates would take minutes, and run no new code.
+    short_search = "--seeds 0 --tuning_seeds 1 --rates 0.01,0.03 --extend 0"
+    script = script.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", short_search)
+    for command in re.findall(r"(?m)^offbeat (.*)", script):
+        assert main(shlex.split(command)) in (0, None), command
+    figures = re.findall(r"(?m)^# Figure: (.*)", script)
+    assert [Path(figure).is_file() for figure in figures] == [True] * 5
 
 
 @pytest.mark.slow
