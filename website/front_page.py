@@ -1,4 +1,4 @@
-"""`python -m website.front_page` prints the README's table, and draws its picture."""
+"""`python -m website.front_page` runs the README's examples, and draws its picture."""
 
 import re
 from typing import Any
@@ -32,8 +32,8 @@ def draw(comparison: offbeat.Comparison) -> Figure:
 
 
 if __name__ == "__main__":
-    [example] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S)
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S)
     names: dict[str, Any] = {"__name__": "__main__"}
-    exec(example, names)
+    exec("\n".join(blocks), names)
     with mpl.rc_context(STYLE):
         draw(names["result"]).savefig(DOCS / "images" / "front-page.png", dpi=170)

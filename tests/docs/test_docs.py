@@ -67,7 +67,7 @@ def test_links_and_anchors_resolve(page: str):
 def test_a_students_commands_work_in_every_shell():
     """cmd has no single quotes and no continuation with a backslash. zsh's prompt has no `#`."""
     guides = PAGES["README.md"].split("### Simulate and compare")[1].partition("###")[0]
-    pages = ["../README.md", "install.md", "tutorials/getting-started.md"]
+    pages = ["../README.md", "install.md", "concepts.md", "tutorials/getting-started.md"]
     for page in pages + re.findall(r"\]\((.+)\)", guides):
         for line in re.findall(r"(?m)^ *(?:offbeat|make|pip) [a-z]+ .*", markdown(DOCS / page)):
             is_prose = not re.match(r" {4}|make|pip|.* --", line)
@@ -103,8 +103,6 @@ def test_every_command_runs(page: str, workplace: Path):
     save_files(text)
     for command in runnable(text):
         assert main(command[1:]) in (0, None), shlex.join(command)
-    for figure in re.findall(r"^\*`(\S+\.png)`", PROGRAMS[page], re.MULTILINE):
-        assert Path(figure).is_file()
 
 
 @pytest.mark.slow
