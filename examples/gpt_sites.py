@@ -1,6 +1,40 @@
-"""The GPT of gpt_ddp.py, trained between sites that can fail and rejoin.
+r"""The GPT of gpt_ddp.py, trained between sites that can fail and rejoin.
 
-See docs/tutorials/between-sites.md. Without a launcher it trains alone.
+Without a launcher it trains alone. The steps below train it at three sites behind NAT, with
+100 Mbit/s links, a 100 ms round trip and encrypted traffic. They use elastic training, which is
+experimental. Every site needs Linux, a checkout of offbeat and the same text file, input.txt.
+
+1. Ask for a method. The latency is one way, so it is half the round trip.
+
+    offbeat plan --parameters 110k --step_seconds 0.02 --machines 3 --min_workers 2 \
+        --cluster.bandwidth 100Mbit/s --cluster.latency 50ms --map false --out runs/sites
+
+The plan recommends the tuned StreamingDiLoCo that this script uses, and prints step 4's command.
+
+2. Create a `keys` folder for each site, with the commands under "Encrypt the traffic" in
+docs/how-to/multiple-machines.md.
+
+3. In each site's router or firewall, forward TCP port 29600 to the machine. At site 0, also forward
+port 29500 and start the store. It records which workers are in the job, and must stay up.
+
+    offbeat store 0.0.0.0:29500 --secret keys/secret --tls keys
+
+4. At each site, set NODE_RANK to 0, 1 or 2, and PUBLIC to the site's public address. Set STORE to
+site 0's public address followed by :29500, or at site 0 itself to 127.0.0.1:29500. Then run:
+
+    export OFFBEAT_SECRET="$(cat keys/secret)" OFFBEAT_TLS=keys
+    export OFFBEAT_PORT=29600 OFFBEAT_ADVERTISE="$PUBLIC"
+    OFFBEAT_STORE="$STORE" OFFBEAT_WORKER="$NODE_RANK" OFFBEAT_WORKERS=3 \
+        torchrun --standalone --nproc-per-node 1 --max-restarts 100 \
+        examples/gpt_sites.py --text input.txt
+
+If a site reports that it "cannot reach" an address, check that address and its port forwarding. If
+it reports "handshake refused", its secret differs. Stop that site and copy the secret again,
+because torchrun would keep restarting it.
+
+5. Kill the job at site 2. The other sites report that rank 2 was removed, and continue. Repeat
+step 4 there. After the next synchronization, the site gets the model and the optimizer state from
+a peer. At the end, all three sites print the same held-out loss and save the same model.pt.
 """
 
 import argparse

@@ -96,9 +96,9 @@ def command_lists() -> str:
 
 def committed_files() -> dict[Path, str]:
     """Return the expected contents of each page."""
-    stems = ("api", "method-api", "integrations", "commands")
+    stems = ("api", "method-api", "distribute", "commands")
     texts = {stem: (DOCS / f"reference/{stem}.md").read_text("utf-8") for stem in stems}
-    lists = {stem: directive_list(texts[stem]) for stem in ("method-api", "integrations")}
+    lists = {stem: directive_list(texts[stem]) for stem in ("method-api", "distribute")}
     lists |= {"api": api_lists(), "commands": command_lists()}
     files = {}
     for stem, text in texts.items():

@@ -3,7 +3,7 @@
     python -m benchmarks.accuracy.published_losses --write
 
 `--write` also copies the results of the `communication` study that apply to small models.
-docs/reference/plan.md describes the model and the sources.
+docs/how-to/plan.md describes the model and the sources.
 """
 
 from __future__ import annotations

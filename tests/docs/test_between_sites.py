@@ -1,4 +1,4 @@
-"""The tutorial's commands, at three sites behind NAT with 100 Mbit/s and a 100 ms round trip."""
+"""The commands of gpt_sites.py, at three NAT sites with 100 Mbit/s and a 100 ms round trip."""
 
 import ast
 import contextlib
@@ -23,12 +23,12 @@ from tests.support.sites import Sites
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs/tutorials/between-sites.md").read_text()
-PLAN, CREDENTIALS, STORE, TRAIN = (
-    re.sub(r"\\\n\s+", "", block) for block in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
-)
-TORCHRUN = Path(sys.executable).with_name("torchrun")
 EXAMPLE = "examples/gpt_sites.py"
+HEADER = ast.get_docstring(ast.parse((ROOT / EXAMPLE).read_text()), clean=False)
+PLAN, STORE, TRAIN = re.findall(r"(?m)(?:^    .+\n)+", re.sub(r"\\\n\s+", "", HEADER))
+GUIDE = (ROOT / "docs/how-to/multiple-machines.md").read_text()
+CREDENTIALS = re.search(r"### Encrypt the traffic.*?```sh\n(.*?)```", GUIDE, re.DOTALL)[1]
+TORCHRUN = Path(sys.executable).with_name("torchrun")
 
 
 def method_in(code: str) -> str:
@@ -49,7 +49,7 @@ def test_plan_then_train_encrypted_while_a_site_is_killed(tmp_path, monkeypatch,
     assert method == method_in((ROOT / EXAMPLE).read_text())
 
     subprocess.run(["sh", "-ec", CREDENTIALS], check=True, capture_output=True)
-    period, text = int(re.search(r"local_steps=(\d+)", method)[1]), PAGE.encode() * 10
+    period, text = int(re.search(r"local_steps=(\d+)", method)[1]), HEADER.encode() * 20
     job = [ROOT / "tests/support/site_job.py", ROOT / EXAMPLE, period, "--steps", 7 * period]
     job += ["--width", 16, "--layers", 1, "--length", 8]
     # Forking torchrun saves its imports. The shell still works out its environment.

@@ -23,7 +23,7 @@ def test_stored_loss_fit_and_documented_coverage_match_the_source_data():
     benchmark = importlib.import_module("benchmarks.accuracy.published_losses")
     known = benchmark.results()
     assert asdict(benchmark.fitted(known)) == pytest.approx(asdict(loss.published_fit()), rel=0.01)
-    page = (ROOT / "docs/reference/plan.md").read_text()
+    page = (ROOT / "docs/how-to/plan.md").read_text()
     coverage = benchmark.held_out_table(known)[-1].split(" | ")[1]
     assert f"it contains {coverage} of the results" in page
     assert loss.EVIDENCE_FILE.read_text().endswith(

@@ -1,10 +1,10 @@
-"""The page that lists offbeat's patches."""
+"""The file that lists offbeat's patches."""
 
 from pathlib import Path
 
 from offbeat.util import patches
 
-PAGE = Path(__file__).parents[2] / "docs/reference/patches.md"
+PAGE = Path(patches.__file__).with_suffix(".md")
 
 
 def documented():

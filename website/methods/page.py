@@ -91,7 +91,7 @@ def usage_section(method: Method) -> list[str]:
         fenced(program, "python"),
     ]
     if support.in_launch(method) == "Yes":
-        parts.append("Train with [your own DDP script](../how-to/launch.md):")
+        parts.append("Train with [your own DDP script](../experimental/launch.md):")
         spec = f"'{name}(outer_lr=1.0, outer_momentum=0.7)'" if untuned_note(method) else name
         parts.append(fenced(f"offbeat launch --nproc-per-node 4 --method {spec} train.py", "sh"))
     return parts
@@ -115,8 +115,8 @@ def support_section(method: Method) -> list[str]:
     rows = [
         ["[`simulate`](../commands/simulate.md)", "Yes"],
         ["[`run`](../commands/run.md)", support.in_run(method)],
-        ["[`launch`](../how-to/launch.md) and `distribute`", support.in_launch(method)],
-        ["[`min_workers`](../how-to/elastic.md)", support.min_workers(method)],
+        ["[`launch`](../experimental/launch.md) and `distribute`", support.in_launch(method)],
+        ["[`min_workers`](../experimental/elastic.md)", support.min_workers(method)],
         ["Tolerates worker failure", support.after_failure(method)],
         ["[NCCL](../reference/accelerators.md)", support.nccl(method)],
     ]

@@ -1,4 +1,8 @@
-"""The torch.distributed backends that the ranks of a calibration communicate over."""
+"""The torch.distributed backends that the ranks of a calibration communicate over.
+
+Gloo uses the interface that leads to MASTER_ADDR. Unless that is loopback, GLOO_SOCKET_IFNAME
+selects another.
+"""
 
 from __future__ import annotations
 

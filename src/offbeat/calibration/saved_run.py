@@ -22,6 +22,9 @@ MAX_SMALL_MESSAGE_BYTES = 256
 def fit_run(run: Run) -> Calibration:
     """Estimate compute times and one uniform link from a run of real processes.
 
+    This is less precise than a calibration. Transfer times include the receiver's delay, latency
+    may be folded into the bandwidth, and Gloo and NCCL transfers are not traced.
+
     None of the run's code is imported.
 
     Raises:

@@ -49,7 +49,7 @@ class LossEstimate:
 
 @dataclass(frozen=True)
 class Fit:
-    """The fitted constants of the formula for the loss gap; see docs/reference/plan.md."""
+    """The fitted constants of the formula for the loss gap; see docs/how-to/plan.md."""
 
     scale: float
     size_exponent: float

@@ -295,7 +295,16 @@ class Plan:
         return records
 
     def to_dataframe(self) -> DataFrame:
-        """Return the ranked table, with the columns of plan.csv."""
+        """Return the ranked table, with the columns of plan.csv.
+
+        Most columns are fields of `Prediction` and `Row`. These are the others:
+
+        - `step_seconds_low` and `step_seconds_high` are the ends of `Row.step_range`.
+        - `loss_gap`, with `_low` and `_high`, is the estimated gap as a fraction of DDP's loss.
+        - `steps_factor` and `seconds_to_loss` are the steps and seconds that equal one DDP step.
+        - `suggested_*` is the smallest setting that reaches the target utilization without faults.
+        - The remaining `*_seconds` split the time of a step by cause.
+        """
         from pandas import DataFrame
 
         return DataFrame(self.records())

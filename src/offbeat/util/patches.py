@@ -1,7 +1,7 @@
 """The one mechanism by which offbeat replaces attributes of PyTorch, Python and other libraries.
 
 `replace` sets an attribute and `wrap` intercepts a function. Both return a `Patch` that undoes it.
-`docs/reference/patches.md` lists every patch, and a test compares that page with the source.
+`patches.md` in this folder lists every patch, and a test compares that list with the source.
 """
 
 from __future__ import annotations

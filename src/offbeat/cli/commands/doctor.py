@@ -2,6 +2,9 @@
 
 It checks that libraries still have the private names that offbeat uses, that typical models and
 every method give the CPU's result on the device, and that a real run and short jobs finish.
+
+The jobs run on Linux, under both `offbeat launch` and `distribute`, with one rank per GPU. Ranks
+that have to share a GPU use Gloo, and NCCL is then reported as untested.
 """
 
 from __future__ import annotations
