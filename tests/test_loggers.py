@@ -1,20 +1,27 @@
 """Tests that read back what the loggers wrote."""
 
+import json
 import os
+import re
 import runpy
 import sys
+from functools import partial
 from unittest.mock import MagicMock, Mock
 
 import pytest
+import torch
+import torch.nn.functional as F
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.plugins.hparams import metadata
+from torch.utils.data import TensorDataset
 
 from offbeat import Budget, Cluster, simulate
 from offbeat.cli import main
 from offbeat.cli.training import train_and_save
 from offbeat.loggers import SubprocessLogger, TensorBoard, WeightsAndBiases, settings
 from offbeat.methods import SGD, LocalSGD
-from offbeat.problems import LeastSquares
+from offbeat.problems import LeastSquares, Supervised
+from offbeat.simulator.building import build_experiment
 
 pytestmark = pytest.mark.slow
 
@@ -57,9 +64,16 @@ def test_settings_are_flattened_to_dotted_option_names():
     assert found["cluster.workers"] == 2
 
 
+@pytest.mark.parametrize("slow", [{0: 3.0}, {1: 3.0}])
+def test_settings_keep_the_ranks_of_slow_workers(slow):
+    experiment = build_experiment("test", method=SGD(), cluster=Cluster(workers=2, slow=slow))
+    assert settings(experiment)["cluster.slow"] == slow
+
+
 def test_log_option_writes_into_the_run_directory(tmp_path):
     options = ["--problem", "LeastSquares", "--cluster.workers", "2", "--budget.samples", "640"]
     argv = ["simulate", "--method", "SGD", *options, "--log", "tensorboard"]
+    argv += ["--cluster.slow", "{1: 3}"]
     assert main([*argv, "--out", str(tmp_path / "run")]) == 0
     stored = events_of(tmp_path / "run/tensorboard")
     assert stored.Scalars("loss")
@@ -81,8 +95,10 @@ def test_wandb_offline_writes_its_file_and_leaves_the_active_run_alone(tmp_path,
     (tmp_path / "active").mkdir()
     quiet = wandb.Settings(console="off", x_disable_stats=True)
     active = wandb.init(mode="offline", dir=tmp_path / "active", settings=quiet)
-    logged = WeightsAndBiases(project="test", directory=tmp_path)
+    experiment = build_experiment("test", method=SGD())
+    logged = WeightsAndBiases(project="test", directory=tmp_path, experiment=experiment)
     try:
+        assert logged._run.config["optimizer"]["lr"] == 0.1
         run = simulate(SGD(), LeastSquares(), progress=logged, **SMALL)
         summary = dict(logged._run.summary)
         logged.close()
@@ -97,6 +113,31 @@ def test_wandb_offline_writes_its_file_and_leaves_the_active_run_alone(tmp_path,
     assert "accuracy" not in summary
     (stored,) = (tmp_path / "wandb").glob("offline-run-*/*.wandb")
     assert stored.stat().st_size > 0
+
+
+def test_wandb_gets_nested_settings_whose_keys_have_no_periods(monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    data = TensorDataset(torch.zeros(64, 2), torch.zeros(64, 1))
+    problem = Supervised(
+        model_factory=partial(torch.nn.Linear, 2, 1),
+        train=data,
+        test=data,
+        loss_function=F.mse_loss,
+        batch_size=4,
+        metrics={"error@0.5": F.l1_loss},
+    )
+    method, cluster = LocalSGD(local_steps=3), Cluster(workers=2, slow={0: 3.0})
+    experiment = build_experiment("test", method=method, problem=problem, cluster=cluster)
+    WeightsAndBiases(experiment=experiment)
+    config = wandb.init.call_args.kwargs["config"]
+    assert config["method"]["class_path"].endswith("LocalSGD")
+    assert config["method"]["local_steps"] == 3
+    assert config["optimizer"]["lr"] == 0.1
+    assert config["cluster"]["compute"]["seconds"] == 0.01
+    assert config["cluster"]["slow"] == {"0": 3.0}
+    assert list(config["problem"]["metrics"]) == ["error@0_5"]
+    keys = re.findall(r'"([^"]*)":', json.dumps(config))
+    assert not [key for key in keys if "." in key or key == "init_args"]
 
 
 @pytest.mark.parametrize("package", ["tensorboard", "wandb"])

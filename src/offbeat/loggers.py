@@ -22,6 +22,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, Self
 
+from .experiments.config_diff import flatten
 from .experiments.experiment import Experiment
 from .experiments.metrics import COLUMNS, Metrics
 from .experiments.serialization import to_config
@@ -133,7 +134,8 @@ class WeightsAndBiases(Logger):
         project: The project name. Default: `WANDB_PROJECT` if it is set, and otherwise "offbeat".
         mode: "offline" saves under `directory` for a later `wandb sync`; "online" uploads.
         directory: Directory for wandb's files. Default: the working directory.
-        experiment: If given, its settings become the run's config.
+        experiment: If given, its settings become the run's config. They are nested, as in
+            `config["optimizer"]["lr"]`, and `class_path` names the class of each group.
 
     Raises:
         ValueError: If wandb is not installed.
@@ -153,7 +155,7 @@ class WeightsAndBiases(Logger):
             mode=mode,
             reinit="create_new",
             dir=None if directory is None else str(directory),
-            config={} if experiment is None else settings(experiment),
+            config={} if experiment is None else _nest(to_config(experiment)),
             # System metrics are unrelated to virtual time, and the console belongs to the user.
             settings=wandb.Settings(
                 silent=True,
@@ -238,18 +240,15 @@ def open_logger(log: str, directory: Path, experiment: Experiment | None = None)
 
 def settings(experiment: Experiment) -> dict[str, Any]:
     """Return an experiment's settings, keyed by their dotted command-line names."""
-    return _flatten(to_config(experiment), "")
+    return flatten(to_config(experiment))
 
 
-def _flatten(config: Any, path: str) -> dict[str, Any]:
-    """Flatten a config to dotted keys, in which "method.init_args.k" becomes "method.k"."""
+def _nest(config: Any) -> Any:
+    """Return a config without its "init_args" levels, and without periods, which W&B forbids."""
     if not isinstance(config, dict):
-        return {path: config}
-    flat: dict[str, Any] = {}
-    for key, value in config.items():
-        name = "" if key in ("class_path", "init_args") else key
-        flat |= _flatten(value, ".".join(filter(None, (path, name))))
-    return flat
+        return config
+    items = (config | config.get("init_args", {})).items()
+    return {str(key).replace(".", "_"): _nest(value) for key, value in items if key != "init_args"}
 
 
 def _finite_metrics(row: Metrics) -> dict[str, float]:
