@@ -18,7 +18,7 @@ from PIL import Image
 from offbeat.charts.drawing import draw
 from offbeat.charts.images import save_figure
 from offbeat.charts.markup import markdown_text
-from offbeat.charts.model import Table
+from offbeat.charts.model import Chart, Table
 from offbeat.studies import StudyError, StudyResult, Verdict, load_results, study_names
 from offbeat.studies.claims import Finding
 from offbeat.studies.panels import chart_of
@@ -29,6 +29,7 @@ from offbeat.textio.csv_output import read_rows
 
 from .markup import markdown_rows
 from .paths import DOCS
+from .study_figures import PAGE_FIGURES
 
 PAGES = DOCS / "studies"
 FILES = "../../src/offbeat/studies/catalog/results"
@@ -204,6 +205,14 @@ def generated_pages(result: StudyResult) -> dict[Path, str]:
     }
 
 
+def save_chart(chart: Chart, path: Path) -> None:
+    save_figure(draw(chart), path)
+    with Image.open(path) as image:
+        # A palette makes the file a third of the size.
+        small = image.convert("RGB").quantize(method=Image.Quantize.MAXCOVERAGE)
+    small.save(path, optimize=True)
+
+
 def publish(name: str) -> None:
     """Write everything that derives from a study's committed files."""
     result, folder = load_results(name), PAGES / "results" / name
@@ -211,11 +220,9 @@ def publish(name: str) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     for stem, figure in result.study.figures.items():
-        path = save_figure(draw(chart_of(result.data, figure)), folder / f"{stem}.png")
-        with Image.open(path) as image:
-            # A palette makes the file a third of the size.
-            small = image.convert("RGB").quantize(method=Image.Quantize.MAXCOVERAGE)
-        small.save(path, optimize=True)
+        save_chart(chart_of(result.data, figure), folder / f"{stem}.png")
+    if name in PAGE_FIGURES:
+        save_chart(PAGE_FIGURES[name](result), PAGES / "images" / f"{name}.png")
     for path, text in generated_pages(result).items():
         path.write_text(text, encoding="utf-8")
     print(f"{name}: {result.answer}")

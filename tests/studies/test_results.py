@@ -15,6 +15,7 @@ from offbeat.studies.report.tables import part_table
 from offbeat.studies.results import published_table, tuning_table
 from offbeat.textio.csv_output import read_rows
 from website import studies as publish
+from website import study_figures, study_keys
 
 pytestmark = pytest.mark.slow
 
@@ -162,3 +163,22 @@ def test_the_index_links_to_every_report():
     index = publish.PAGES / "README.md"
     block = publish.index_block({name: committed(name) for name in publish.published_names()})
     assert index.read_text(encoding="utf-8") == publish.with_block(index, block)
+
+
+def test_the_figures_of_the_pages_show_the_finest_grid():
+    loss, _ = study_figures.transformer(committed("transformer")).panels
+    assert {mark.x: round(mark.mean, 2) for mark in loss.series[0].marks} == {
+        "Synchronous": 2.01,
+        "Small batch only*": 2.01,
+        "Stale only*": 2.39,
+        "Asynchronous": 2.10,  # The coarse grid gives 2.13.
+        "Global accumulation": 2.08,
+    }
+    accuracy, _ = study_figures.large_batch(committed("large-batch")).panels
+    sgdm = {mark.x: round(mark.mean, 1) for mark in accuracy.series[0].marks}
+    assert sgdm == {64: 22.3, 256: 22.7, 1024: 20.4, 4096: 15.1}  # The coarse grid gives 14.7.
+
+
+def test_the_reference_has_the_keys_of_the_schema():
+    """After editing the schema, run `python -m website.study_keys`."""
+    assert study_keys.PAGE.read_text(encoding="utf-8") == study_keys.page_text()

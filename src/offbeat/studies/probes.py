@@ -2,6 +2,10 @@
 
 A probe takes the run and the arguments written in the study file. It returns a number, or a
 dictionary of numbers that a measure reads as `probe().key`. `Measurements` caches the result.
+
+`PROBES` lists them. Three describe the method's topology: `spectral_gap()`, which is per round,
+`effective_neighbors(decay)` and `quadratic_rate(lr, noise)`. `sharpness()` analyzes the minimum;
+its keys are listed in `analysis.runs.sharpness`.
 """
 
 from __future__ import annotations
@@ -44,7 +48,11 @@ def _topology_probe(function: Callable[..., float]) -> Callable[..., float]:
 
 
 def curvature(run: Run, samples: int = 1024) -> dict[str, float]:
-    """Return the top Hessian eigenvalue and the gradient noise on up to `samples` samples."""
+    """Return the top Hessian eigenvalue and the gradient noise on up to `samples` samples.
+
+    "variance" is that of one sample's gradient, and "noise_scale" is the batch size at which the
+    noise is as large as the gradient.
+    """
     settings = Settings(measures=("eigenvalues", "noise"), eigenvalues=1, samples=samples)
     analysis = analyze(run, settings)
     return {

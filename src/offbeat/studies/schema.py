@@ -1,4 +1,7 @@
-"""Pydantic models of a study's YAML file. docs/reference/studies.md describes every key."""
+"""Pydantic models of a study's YAML file.
+
+`python -m website.study_keys` copies the docstrings of the fields to docs/reference/studies.md.
+"""
 
 from __future__ import annotations
 
@@ -68,15 +71,32 @@ class Tuning(Section):
     """A search `over` settings for the best value of the measure `by` on the validation split."""
 
     over: dict[str, Any] = {}
+    """The values to try for each setting or variable: a list or, with `trials`, a range such as
+    `{low: 0.001, high: 1.0, log: true}`. A range with two integer bounds gives integers."""
     by: str = "loss"
+    """The measure to optimize. The best trial has the fewest seeds that diverged, then the fewest
+    that missed a target, and then the best mean."""
     goal: Literal["min", "max"] | None = None
+    """`min` or `max`. By default, the direction of the metric. The direction of a measure that you
+    define is guessed from its name, so set this key for it."""
     at: Point = {}
+    """The axis values at which to tune. The result is shared along those axes."""
     seeds: Seeds = 1
+    """The number of seeds per trial. Use three unless your runs are very stable."""
     trials: int | None = Field(default=None, ge=1)
+    """Run this many Optuna (TPE) trials instead of the full grid."""
     extend: int = Field(default=0, ge=0)
+    """How often to continue a list geometrically if its best value is at an end. This applies to
+    every list, so tune a momentum through a variable, as in `"{{ odds / (1 + odds) }}"`."""
     refine: int = Field(default=0, ge=0, le=MAX_REFINEMENTS)
+    """The number of rounds that try the geometric midpoints on both sides of the best
+    `optimizer.lr`, or else of the only list. It cannot be combined with `trials` or
+    `coordinates`."""
     coordinates: bool = False
+    """Start from the middle of each list, and step along one list at a time until no neighbor is
+    better. `trials` then limits the number of trials, and `extend` is ignored."""
     settings: Settings = {}
+    """Settings for the trials only, such as a shorter budget."""
 
     @model_validator(mode="after")
     def _check_refine(self) -> Self:
@@ -95,8 +115,11 @@ class Measure(Section):
     """A number computed for each run. `value` is an expression, such as "best('loss')"."""
 
     value: str
+    """The expression. A measure can also be written as just this string."""
     label: str = ""
+    """The name in tables and figures."""
     unit: str = ""
+    """The unit. `"%"` displays fractions as percentages."""
 
 
 def _expand_measure_shorthand(value: Any) -> Any:
@@ -110,15 +133,29 @@ class Part(Section):
     """A grid of runs. Its axes are `arms`, the variants to compare, and the entries of `over`."""
 
     title: str = ""
+    """The heading in the report."""
     optional: bool = False
+    """If true, the part runs only when `--part` selects it."""
     runner: str = "simulation"
+    """`simulation`; `processes` for real processes, which emulate compute times with the setting
+    `inject: true`; `memory`, which adds their `peak_memory`; `hogwild`, as in
+    `offbeat hogwild --workers`; or `restarts`, which restarts from a checkpoint whenever a worker
+    leaves or joins, and takes the settings `restart.seconds` and `restart.checkpoint_steps`."""
     seeds: Seeds | None = None
+    """The number of seeds, if it differs from the study's."""
     settings: Settings = {}
+    """Settings for this part only."""
     arms: dict[str, Settings] = {}
+    """The variants to compare, as labels mapped to settings. They form the axis `arm`."""
     over: dict[str, Any] = {}
+    """The other axes. Each lists the values of a setting or variable, or maps labels to
+    settings."""
     exclude: list[Selector] = []
+    """Selectors of the points to skip."""
     tune: Tuning = Tuning()
+    """The search that each point runs first."""
     measures: Measures = {}
+    """Measures for this part only."""
 
     @model_validator(mode="after")
     def _check_axes(self) -> Self:
@@ -153,16 +190,30 @@ class Claim(Section):
     """
 
     claim: str
+    """The statement. The first claim answers the study's question and opens the report."""
     otherwise: str = ""
+    """The sentence that opens the report instead, if the first claim does not hold."""
     headline: bool = False
+    """If true, the claim follows the first one at the top of the report."""
     measure: str
+    """The measure to compare."""
     of: Selector = {}
+    """A selector of the points that the claim is about."""
     relation: Literal["lower", "higher", "close", "increasing", "decreasing"] = Field(alias="is")
+    """`lower`, `higher` or `close` compares the measure with `than`. `increasing` or `decreasing`
+    fits a line against the rank of `along`."""
     than: Selector | float | None = None
+    """A number, or a selector of the point to compare with."""
     along: str | None = None
+    """An axis, or a measure that orders the arms."""
     factor: float = Field(default=1, gt=0)
+    """Multiplies the value of `than`."""
     margin: float = 0
+    """The difference to exceed or, for `close`, to stay within. A negative margin means "no worse
+    than"."""
     negligible: float | None = Field(default=None, gt=0)
+    """If the claim does not hold and its interval lies within this distance of zero, the verdict is
+    "no effect"."""
 
     @model_validator(mode="after")
     def _check_criterion(self) -> Self:
@@ -183,24 +234,40 @@ class PublishedData(Section):
     """A CSV file of published values, with columns named after a figure's axes and measures."""
 
     source: str
+    """The citation."""
     file: str
+    """The path of the file, relative to the study file."""
     of: Selector = {}
+    """The column values that select the rows to draw."""
 
 
 class Figure(Section):
     """A chart of one part."""
 
     kind: Literal["line", "bar", "paired", "scatter", "heatmap", "curve"] = "line"
+    """`line`, `scatter`, `bar`, `paired` (a line for each seed), `curve` (metrics during training)
+    or `heatmap`."""
     title: str = ""
+    """The heading."""
     caption: str = ""
+    """The text below the figure."""
     of: Selector = {}
+    """A selector of the points to draw."""
     x: str
+    """An axis. A `line` or `scatter` also takes a measure, and a `curve` takes a metric such as
+    `epoch`."""
     y: Annotated[Names, Field(min_length=1)]
+    """Measures, one panel each. A `curve` takes metrics, and a `heatmap` takes an axis."""
     value: str | None = None
+    """The measure that colors a `heatmap`."""
     panels: Names = []
+    """The axes that get separate panels. The others become series, or panels of a `heatmap`."""
     log: Names = []
+    """What is drawn on a logarithmic scale: `x`, `y` or single measures."""
     limits: tuple[float, float] | None = None
+    """The range of y or of the color scale, in displayed units."""
     published: PublishedData | None = None
+    """Published values to draw beside the measured ones."""
 
     @model_validator(mode="after")
     def _check_kind(self) -> Self:
@@ -215,54 +282,87 @@ class PublishedRow(Section):
     """A published number, and the runs to compare it with."""
 
     label: str
+    """The name of the row."""
     value: str
+    """The published value, as text."""
     measure: str | None = None
+    """The measure to show beside it."""
     of: Selector = {}
+    """A selector of the point to show beside it."""
 
 
 class Published(Section):
     """Numbers from one source. `measure` and `of` are defaults for the rows."""
 
     source: str
+    """The citation."""
     note: str = ""
+    """Text on how the source's set-up differs."""
     measure: str | None = None
+    """The default for the rows."""
     of: Selector = {}
+    """The default for the rows."""
     rows: list[PublishedRow] = []
+    """The numbers."""
 
 
 class Entry(Section):
     """The parts, settings and ranking measure for a method that is added with `--enter`."""
 
     parts: Names = []
+    """The parts to join, of which the first is ranked. By default, the part of the first claim and
+    every part with the same arms."""
     settings: Settings = {}
+    """Settings as for an arm. The variable `serial` says whether the entered method is `SGD`."""
     by: str | None = None
+    """The measure to rank by. By default, that of `tune.by`."""
 
 
 class Fallback(Section):
     """The problem to use if a package that the study's own problem needs is not installed."""
 
     without: str = Field(pattern=r"^\w+$")
+    """The name of the package."""
     problem: str
+    """The problem to use instead."""
     note: str
+    """The note to print."""
 
 
 class StudyFile(Section):
     """The contents of a study file at one scale."""
 
     question: str
+    """The title of the report. Like all other text, it is a Jinja template, which can use
+    variables, `setting('workers')`, `problem('DEFAULT NAME')`, `built_in` (false with `--problem`)
+    and `has('PART')` (whether that part runs)."""
     description: str = ""
+    """The introduction of the report."""
     notes: Names = []
+    """A list of notes for the report. A note that renders as empty is dropped."""
     seeds: Seeds = 3
+    """The number of seeds. At the `smoke` scale, the default is 1."""
     first_seed: int = Field(default=0, ge=0)
+    """The first seed. Raise it to leave out the seeds of a pilot."""
     settings: Settings = {}
+    """Settings for all parts. In order of increasing priority, settings come from the study,
+    `reuse`, the part, the arm, the other axes, tuning and the command line."""
     measures: Measures = {}
+    """Measures for all parts, by name."""
     labels: dict[str, str] = {}
+    """The display names of axes and metrics."""
     parts: dict[FileName, Part] = Field(min_length=1)
+    """The grids of runs, by name. They run in order."""
     claims: list[Claim] = []
+    """The statements to test."""
     figures: dict[FileName, Figure] = {}
+    """The figures, by file name."""
     published: list[Published] = []
+    """Published numbers to show beside the measured ones."""
     entry: Entry | None = Entry()
+    """How `--enter` adds a method, or `null` to refuse that."""
     fallback: Fallback | None = None
+    """The problem to use if a package is missing."""
 
 
 class Study(StudyFile):

@@ -26,7 +26,11 @@ _TRAINING_FIELDS = tuple(field.name for field in dataclasses.fields(hogwild.Sett
 
 
 class HogwildRunner(Runner):
-    """Trains a sparse problem with simulated lock-free workers."""
+    """Trains a sparse problem with simulated lock-free workers.
+
+    Measures can use `loss`, `test_error`, `collision_rate`, `gradient_collision_rate`, `lost_rate`,
+    and the sparsity statistics `omega`, `delta` and `rho`.
+    """
 
     fields = ("problem", *_TRAINING_FIELDS)
 
