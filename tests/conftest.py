@@ -1,4 +1,28 @@
-"""Shared fixtures: scripted methods whose roles are plain coroutines, and a local web server."""
+"""Shared fixtures: scripted methods whose roles are plain coroutines, and a local web server.
+
+Conventions of the suite, besides those in CONTRIBUTING.md:
+
+- Warnings are errors. Assert on elapsed time only to show that a timeout did not expire.
+- Shared code belongs in `tests/support`. Import the real runtime's internals from its `runtime.py`.
+- `make test` does not import a module with `pytestmark = pytest.mark.slow`, so only such modules
+  may import packages outside the `test` extra. The slow tests are written for Linux.
+- `LINUX_ONLY` in `tests/support/selection.py` marks whole folders and modules as `linux`. If a test
+  fails on another system because offbeat is wrong there, fix offbeat.
+- Many tests in `tests/real/loop` run several cases in one job. To run only some, set
+  `OFFBEAT_CASE` to a part of their names.
+- Every method passes the checks of `offbeat.testing`, each of which is tested against a broken
+  method. Every method except `Hogwild` runs with two real workers and replays bitwise identically,
+  and every method that `distribute` accepts runs in a training loop.
+- `make coverage` does not see Numba's kernels, Ray's workers or processes that a test kills.
+
+A test is skipped if it lacks what it needs. In continuous integration, a skip fails unless
+`tests/support/selection.py` lists its reason.
+
+    real datasets                       a directory of data files in `OFFBEAT_DATA`
+    several machines, slow links, Ray   root, `ip` and `tc`, for network namespaces
+    devices                             a GPU, or `g++` for the stand-in device
+    HTML reports                        Chromium
+"""
 
 import os
 

@@ -24,8 +24,22 @@ Each part trains on Digits, with four workers except for `launch`:
     launch      kill, pause and preempt a DDP script under `offbeat launch`, on two machines in
                 network namespaces; it must finish within 5% of the loss without faults
 
-No run may leak a process, shared memory, a socket or an open file. To reproduce a kill, pass its
-printed location: `OFFBEAT_CHAOS=2:recv:40 offbeat run --method ...`.
+`disk` and `launch` need root. In `launch`, the first machine hosts torchrun's rendezvous, so it is
+never lost alone, and no restart may go back further than the last checkpoint. Each of its
+recoveries imports PyTorch again, so pass `--deadline 300` on a busy machine.
+
+After a rollback or a pause, a synchronous method with the same workers must match an undisturbed
+run. A run that cannot continue must name the lost process within 10 seconds. No run may leak a
+process, shared memory, a socket or an open file. Metrics may omit the last 0.25 seconds of a killed
+worker's samples.
+
+A kill at a random time mostly lands in a gradient computation, so most parts kill at a chosen
+await: `gradient`, `recv`, `sleep`, `round`, `collective` or `task`. To reproduce a kill, pass its
+printed location. This kills node 2 at its 40th receive:
+
+    OFFBEAT_CHAOS=2:recv:40 offbeat run --method ADPSGD --workers 4
+
+`tests/collectives/test_elastic_schedules.py` tests `min_workers` under simulated faults.
 """
 
 from __future__ import annotations

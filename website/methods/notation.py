@@ -1,5 +1,8 @@
 """Typeset the plain-text formulas of docstrings as MathML, which browsers render without scripts.
 
+A method's update rule is the indented paragraph after its docstring's summary. Each line has the
+form `When: statement;  statement`, with two spaces after the semicolon.
+
 Greek letters are spelled out, and `xhat` and `xbar` have accents. `_` and `^` take one word or a
 group in braces. ` / ` makes a fraction of its two neighbors, and `*` is an invisible product.
 """

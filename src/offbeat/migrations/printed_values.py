@@ -1,6 +1,7 @@
 """Settings that earlier releases saved as printed text, such as "tensor(0.0003)".
 
 The text is rounded, so no step can restore the values. They are matched when settings are compared.
+A directory with such text also keeps the names made from it, such as "tensor-0.1000".
 """
 
 from __future__ import annotations

@@ -39,6 +39,7 @@ _ADVICE = "reduce cluster.workers or the model's size"
 def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) -> None:
     """Raise ValueError if even a low estimate of the nodes' memory exceeds what is available.
 
+    A run can need three times the estimate, and accelerator memory is not estimated.
     With `on_demand`, the simulation builds a worker only when its first message arrives.
     """
     available = memory_available()

@@ -20,7 +20,9 @@ class Exponential(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class OnePeerExponential(Topology):
-    """One hop of the exponential graph per round: at round k, i sends to
+    """One hop of the exponential graph per round.
+
+    At round k, worker i sends to
 
         i + 2^(k mod (floor(log2(n - 1)) + 1)) mod n.
 

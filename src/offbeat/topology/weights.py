@@ -48,7 +48,9 @@ class _Reweighted(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class MetropolisHastings(_Reweighted):
-    """An undirected topology with weights that make W symmetric and doubly stochastic:
+    """An undirected topology with weights that make W symmetric and doubly stochastic.
+
+    The weights are
 
         W_ij = 1 / (1 + max(degree_i, degree_j)) on edges,  W_ii = 1 - sum_j W_ij,
 

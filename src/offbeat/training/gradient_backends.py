@@ -277,6 +277,9 @@ class PoolEvaluator(Evaluator):
     masks. If the model turns out to depend on process-wide random state, as under activation
     checkpointing, its gradients are computed one at a time. So are they, including those that
     threads have begun, once a value that `proof` read has changed.
+
+    Only the first gradient is checked for such random state. A model that starts to use it later
+    has no proof, and needs `serial`.
     """
 
     def __init__(

@@ -3,6 +3,10 @@
 `capture` asks the workers to pause between two rounds. Once all processes are idle and no message
 is in flight (the run is *quiescent*), `advance` requests the state of each process, or `Member`.
 When all have answered, a callback saves the states or uses them to admit a joining worker.
+
+Training continues while the states are written. If a worker cannot pause, the checkpoint is skipped
+with a note. A method that sends before it computes a gradient, such as `DPSGD`, cannot pause once a
+budget of samples has run out.
 """
 
 from __future__ import annotations
