@@ -51,7 +51,9 @@ def test_both_recipes_run_and_keep_their_backbones(tmp_path, monkeypatch):
     inputs = torch.tensor([[2, 5, 3]])
     expected = names["run"].model()(inputs).logits
     merged = transformers.AutoModelForSequenceClassification.from_pretrained("merged")
-    for model in (merged, names["restored"].eval()):
+    restored = names["encoder"]()
+    restored.load_state_dict(offbeat.load_run("runs/lora").state_dict, strict=False)
+    for model in (merged, restored.eval()):
         torch.testing.assert_close(model(inputs).logits, expected)
     trained = names["image_run"].model().backbone
     torch.testing.assert_close(trained.state_dict(), backbone.state_dict(), rtol=0, atol=0)

@@ -8,6 +8,13 @@ require gradients. The model and torch's random state are left unchanged.
 Batches are weighted by their number of labels, or else by the length of their first dimension.
 With time-major batches and float targets, pass batches of equal size, or analyze a run.
 
+Every measure that uses the Hessian first checks one product against finite differences, because
+autograd's second derivative can be wrong, as with a straight-through estimator. A model that draws
+random numbers in eval mode is measured at one fixed draw. TF32 is turned off meanwhile.
+
+With the default settings, a measure costs up to about a hundred passes over the batches. It holds
+a fixed number of model-sized vectors.
+
 Start with `objective.py`.
 """
 

@@ -50,7 +50,12 @@ class BallSharpness:
 
     @property
     def verdict(self) -> str:
-        """One of "isotropic", "borderline", "anisotropic" and, after overflow, "undetermined"."""
+        """One of "isotropic", "borderline", "anisotropic" and, after overflow, "undetermined".
+
+        The shape is isotropic if, at every radius, `spread` is at most 0.25 and `top_ratio` at most
+        2. The second limit is needed because random directions look alike in high dimensions.
+        Within 15% of a limit, the shape is borderline.
+        """
         of_limit = np.concatenate([self.spread / MAX_SPREAD, self.top_ratio / MAX_TOP_RATIO])
         if (of_limit > 1 + BORDERLINE_MARGIN).any():
             return "anisotropic"

@@ -1,4 +1,10 @@
-"""Image classification networks by name."""
+"""Image classification networks by name.
+
+- `lenet5`: LeNet-5 with ReLU and max pooling.
+- `course-lenet`: a wider LeNet: two 64-channel 5x5 convolutions and 1600-384-192 linear layers.
+- `resnet8-gn`, `resnet20-gn`: CIFAR ResNets (He et al. 2016) with group norm; `-bn` has batch norm.
+- `mlp`: one hidden layer of 64 units. `tanh-mlp`: two hidden layers of 200 tanh units.
+"""
 
 import math
 from collections.abc import Callable

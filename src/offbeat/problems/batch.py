@@ -48,6 +48,9 @@ def call_model(model: nn.Module, inputs: Any) -> Any:
     entry besides the target. It receives the whole dict if there are several such entries, or if
     `forward` has an argument named `batch`.
 
+    The target is a tuple's last element, or a single tensor itself. In a dict, it is `labels`,
+    `label`, `targets`, `target` or `y`, or else the whole dict.
+
     Under `torch.no_grad()`, a model that raises RuntimeError is run again with gradients, because
     it may differentiate in its forward pass. Its outputs are then detached. To avoid the second
     call, decorate such a `forward` with `torch.enable_grad()`.

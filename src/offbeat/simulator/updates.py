@@ -29,7 +29,8 @@ class Update:
 
     Args:
         node: the rank of the node that took the step. Workers come first, then servers.
-        worker: the worker that caused it, or None if no single worker did.
+        worker: the worker that caused it, or None if no single worker did. A server's step belongs
+            to a worker if all messages that it has read since its last step came from that worker.
         seconds: the simulated time.
         samples: the samples in all gradients that have been completed so far.
         epoch: the same in epochs.

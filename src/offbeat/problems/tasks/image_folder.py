@@ -41,7 +41,8 @@ class ImageFolder(UserData, Classification):
     """Classification of image files, with one subdirectory per class.
 
     Images are decoded on demand, resized and center-cropped to uint8 RGB (N, 3, size, size). The
-    model normalizes them with ImageNet's channel statistics.
+    model normalizes them with ImageNet's channel statistics. Images are rotated by their EXIF data.
+    Classes are numbered in sorted order, which `classes` lists.
 
     Args:
         path: directory of class directories, or of train, val and test directories that contain

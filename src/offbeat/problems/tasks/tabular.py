@@ -64,6 +64,16 @@ class CSV(UserData, Problem):
     the squared error of the standardized target, and reports `r2`, and `rmse` and `mae` in the
     target's units. Columns are given by name or zero-based position; separate several by commas.
 
+    Numbers may have units, as in $1,200, 12% or 5 kg. Dates and times also give the sine and cosine
+    of their position in the year, week and day. Empty cells, NA, null and ? are missing values.
+
+    Files may be compressed as .gz, .bz2 or .xz. Empty rows, titles above the header and an unnamed
+    index column are skipped. Column names match regardless of case, spaces and underscores. In a
+    comma-separated file, "1,234" means 1234.
+
+    If training diverges with the default learning rate, `simulate` lowers it with a notice.
+    Other commands do not.
+
     Args:
         path: a delimited file, which may be compressed, a .parquet file or a pandas DataFrame.
         target: the column to predict. Default: the last. Rows where it is missing are skipped.

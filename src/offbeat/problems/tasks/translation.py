@@ -41,7 +41,9 @@ class Translation(Problem):
     """Translation of Multi30k or your own parallel text. Requires `offbeat[translation]`.
 
     A sample is a sentence pair. Loss, accuracy and perplexity are per target token, without label
-    smoothing. `bleu` is sacreBLEU's corpus score (0 to 100) of greedy translations.
+    smoothing. `bleu` is sacreBLEU's corpus score (0 to 100) of greedy translations. It is
+    case-sensitive, and uses the untruncated references. On a subset (`bleu_sentences`), it is not
+    comparable with published scores. By default, Multi30k's 2016 test set is used.
     Source: Elliott et al., "Multi30K: Multilingual English-German Image Descriptions" (2016).
 
     Args:

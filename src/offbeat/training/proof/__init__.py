@@ -12,6 +12,10 @@ Python calls it. It may draw from PyTorch's global generator. The argument has t
 Anything unknown fails the proof, including the instructions of a newer Python. It guards against
 accidents, not against code that was written to defeat it.
 
+Examples that fail are a hook, `print`, `try`, `getattr`, `.data`, `autocast`, `as_strided` and a
+call of another library. `offbeat simulate` names the construct, and `run.json` has it as
+`proof_failure`. If a watched value changes, the run continues one gradient at a time.
+
 Start with `bytecode.py`.
 """
 

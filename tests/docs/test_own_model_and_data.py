@@ -1,4 +1,4 @@
-"""The claims of the guide "From your training loop" hold for its snippets."""
+"""The claims of the guide "Use your own model and data" hold for its snippets."""
 
 import os
 import re
@@ -8,8 +8,10 @@ import pytest
 import torch
 import torch.nn.functional as F
 from sklearn.metrics import f1_score, roc_auc_score
+from torch import nn
 from torch.nn.utils import parameters_to_vector
-from torch.utils.data import Subset, WeightedRandomSampler
+from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
+from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score
 
 import offbeat
 from offbeat.methods import AllReduceSGD, LocalSGD
@@ -18,16 +20,16 @@ from tests.docs.pages import ROOT, python_blocks
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs/how-to/from-your-training-loop.md").read_text()
+PAGE = (ROOT / "docs/how-to/own-model-and-data.md").read_text(encoding="utf-8")
 BLOCKS = python_blocks(PAGE)
 STEPS = 32
 
 
-def run_blocks(*markers):
-    """Run the page's data, its two scripts, and the blocks that contain these texts."""
+def run_blocks():
+    """Run the page's data and its two scripts."""
     names = {"__name__": "docs"}
     torch.manual_seed(0)
-    for block in [*BLOCKS[:3], *(next(b for b in BLOCKS if text in b) for text in markers)]:
+    for block in BLOCKS[:3]:
         exec(block, names)
     return names
 
@@ -38,7 +40,8 @@ def page():
 
 
 def simulate(page, method=None, problem=None, **settings):
-    settings = page["settings"] | settings
+    one_worker = {"cluster": offbeat.Cluster(workers=1), "schedule": None}
+    settings = page["settings"] | one_worker | settings
     return offbeat.simulate(method or AllReduceSGD(), problem or page["problem"], **settings)
 
 
@@ -48,7 +51,7 @@ def outputs_of(run, model, inputs):
 
 
 def test_the_script_equals_its_offbeat_form_on_the_same_batches(page):
-    run = simulate(page, schedule=page["schedule"])
+    run = simulate(page, schedule=page["settings"]["schedule"])
     batches = map(ExperimentSetup(run.experiment).batches[0].indices, range(4 * STEPS))
     loader = lambda train, **_: (train[next(batches)] for _ in range(STEPS))  # noqa: E731
     names = page | {"DataLoader": loader}
@@ -59,7 +62,8 @@ def test_the_script_equals_its_offbeat_form_on_the_same_batches(page):
 
 def test_the_best_model_is_kept_and_a_run_without_improvement_stops():
     page = run_blocks()
-    page["settings"]["budget"] = offbeat.Budget(epochs=20)
+    page["settings"] |= {"budget": offbeat.Budget(epochs=20), "schedule": None}
+    page["cluster"] = offbeat.Cluster(workers=1)
     exec(next(block for block in BLOCKS if "keep_best" in block), page)
     run, (inputs, targets) = page["run"], page["validation"].tensors
     best = min(run.metrics, key=lambda row: row["validation_loss"])
@@ -69,18 +73,56 @@ def test_the_best_model_is_kept_and_a_run_without_improvement_stops():
     assert best.epoch + 1 <= run.metrics[-1].epoch < best.epoch + 2
 
 
-def test_the_loss_receives_the_index_of_each_sample():
-    page = run_blocks("weighted_loss")
-    run, labels = page["run"], page["y"][640:]
+def test_a_tracked_vector_becomes_a_model_with_its_batch_norm_statistics(page):
+    def make_model():
+        return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
+
+    kept = {}
+
+    def keep(state):
+        kept.update(model=state.model(state.parameters), vector=state.parameters)
+
+    run = simulate(page, problem=replace(page["problem"], model_factory=make_model), track=[keep])
+    by_hand = make_model()
+    nn.utils.vector_to_parameters(kept["vector"], by_hand.parameters())
+    offbeat.reestimate_statistics(by_hand, DataLoader(page["train"], batch_size=128))
+    inputs, targets = page["test"].tensors
+    for model, tolerance in ((kept["model"], 1e-5), (by_hand.eval(), 0.1)):
+        loss = F.cross_entropy(model(inputs), targets).item()
+        assert loss == pytest.approx(run.metrics[-1].loss, rel=tolerance)
+
+
+def test_the_loss_receives_the_index_of_each_sample(page):
+    x, y = page["x"], page["y"]
+    weights = torch.rand(len(x))
+    samples = [(x[i], (y[i], i)) for i in range(len(x))]
+
+    def weighted_loss(logits, targets):
+        labels, index = targets
+        return (weights[index] * F.cross_entropy(logits, labels, reduction="none")).mean()
+
+    def accuracy(logits, targets):
+        return (logits.argmax(1) == targets[0]).float().mean()
+
+    indexed = offbeat.problems.Supervised(
+        model_factory=page["make_model"],
+        train=samples[:640],
+        test=samples[640:],
+        loss_function=weighted_loss,
+        batch_size=16,
+        metrics={"accuracy": accuracy},
+    )
+    run, labels = simulate(page, problem=indexed), y[640:]
     logits = outputs_of(run, page["model"], page["x"][640:])
-    loss = page["weighted_loss"](logits, (labels, torch.arange(640, 768)))
+    loss = weighted_loss(logits, (labels, torch.arange(640, 768)))
     expected = loss.item(), (logits.argmax(1) == labels).float().mean().item()
     assert (run.metrics[-1].loss, run.metrics[-1].accuracy) == pytest.approx(expected, rel=1e-5)
 
 
-def test_f1_and_auc_are_those_of_the_whole_split():
-    page = run_blocks("torchmetrics")
-    run, (inputs, labels) = page["run"], page["test"].tensors
+def test_f1_and_auc_are_those_of_the_whole_split(page):
+    metrics = {"f1": MulticlassF1Score(3), "auc": MulticlassAUROC(3)}
+    run = simulate(page, problem=replace(page["problem"], metrics=metrics))
+    inputs, labels = page["test"].tensors
     scores = outputs_of(run, page["model"], inputs).softmax(1).numpy()
     f1 = f1_score(labels.numpy(), scores.argmax(1), average="macro")
     auc = roc_auc_score(labels.numpy(), scores, multi_class="ovr")
@@ -97,7 +139,8 @@ def test_a_sampler_resamples_once_through_a_subset(page):
 @pytest.mark.skipif("OFFBEAT_DATA" not in os.environ, reason="OFFBEAT_DATA is not set")
 def test_a_model_trains_on_the_built_in_data(page):
     names = dict(page)
-    (block,) = (b for b in re.findall(r"```py\n(.*?)```", PAGE, re.DOTALL) if "fashion" in b)
+    text = (ROOT / "docs/reference/problems.md").read_text(encoding="utf-8")
+    (block,) = (b for b in re.findall(r"```py\n(.*?)```", text, re.DOTALL) if "fashion" in b)
     exec(block, names)
     run = simulate(page, problem=names["fashion"], budget=offbeat.Budget(samples=6400))
     assert run.metrics[-1].accuracy > 0.6
