@@ -1,4 +1,4 @@
-"""Check the results in docs/reference/methods.md against the simulator."""
+"""Check the results in benchmarks/results/digits.md against the simulator."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from offbeat.testing import simulated
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/reference/methods.md").read_text()
+RESULTS = (ROOT / "benchmarks/results/digits.md").read_text()
 # Name, learning rate, accuracy, then seconds and samples to the target.
 ROW = re.compile(
     r"^\| (\w+) \| ([\d.]+)\*? \| [\d.]+% \| (?:[\d.]+|not reached) \| ([\d,]*)", re.MULTILINE
 )
 ROWS = {
     name: (float(rate), int(samples.replace(",", "")) if samples else None)
-    for name, rate, samples in ROW.findall(PAGE)
+    for name, rate, samples in ROW.findall(RESULTS)
 }
 VARIANTS = {
     "StochasticGradientPush(overlap=1)": (1, 22_000),

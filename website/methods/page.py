@@ -21,7 +21,7 @@ from .timelines import timeline
 REFERENCE = "../reference/methods.md"
 LINKING_PAGES = ("concepts.md", "reference/methods.md", "how-to/which-method.md")
 """In these pages, the name of a method links to its page."""
-GUIDES = ("Federated learning", "Outer settings", "Outer warm-up", "Compressed outer gradients")
+GUIDES = ("Federated learning", "Outer settings", "Compression", "Gossip on slow links")
 """Sections of docs/reference/methods.md. A method's page links to those that mention it."""
 EXAMPLE = """\
 from functools import partial
@@ -138,7 +138,7 @@ def results_section(name: str) -> list[str]:
         "## Results",
         "These are the results of the [example](#usage), on one seed with a tuned learning rate. "
         f"Differences of a point or two can be noise. See the [setup and all methods]"
-        f"({REFERENCE}#results-on-digits).",
+        f"(../{results.DIGITS}).",
         markdown_rows(["", *names], rows),
     ]
     if rows[0][1].endswith("*"):

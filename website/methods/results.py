@@ -1,4 +1,4 @@
-"""A method's rows in docs/reference/methods.md, and the studies that run it."""
+"""A method's results on Digits, and the studies that run it."""
 
 import functools
 import re
@@ -8,6 +8,7 @@ import yaml
 from ..paths import DOCS, ROOT
 
 CATALOG = ROOT / "src/offbeat/studies/catalog"
+DIGITS = "benchmarks/results/digits.md"
 
 
 def sections() -> dict[str, str]:
@@ -17,17 +18,18 @@ def sections() -> dict[str, str]:
 
 
 @functools.cache
-def table(title: str) -> dict[str, dict[str, str]]:
-    """Return the cells of a section's table, by method and then by column."""
-    lines = [line for line in sections()[title].splitlines() if line.startswith("|")]
+def table() -> dict[str, dict[str, str]]:
+    """Return the cells of the results on Digits, by method and then by column."""
+    text = (ROOT / DIGITS).read_text(encoding="utf-8")
+    lines = [line for line in text.splitlines() if line.startswith("|")]
     head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
     return {row[0]: dict(zip(head[1:], row[1:], strict=True)) for row in rows}
 
 
 def on_digits(name: str) -> dict[str, str]:
-    if name not in table("Results on Digits"):
-        raise SystemExit(f"add {name} to the results on Digits in docs/reference/methods.md")
-    return table("Results on Digits")[name]
+    if name not in table():
+        raise SystemExit(f"add {name} to the table in {DIGITS}")
+    return table()[name]
 
 
 @functools.cache
