@@ -33,6 +33,7 @@ class BackupSyncSGD(AsyncSGD):
 
     Args:
         backups: b, the number of backup workers. Must be less than the number of workers.
+            A fraction is rounded down.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Chen et al., "Revisiting Distributed Synchronous SGD", 2016.

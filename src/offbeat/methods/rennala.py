@@ -30,6 +30,7 @@ class RennalaSGD(RestartingSGD):
             f|^2 = eps.
         stop_outdated: after each step, stop every gradient in progress, and restart its
             worker from the current x. Stopped gradients do not count against the budget.
+            Use it for simulated baselines; a real worker finishes the gradient and then drops it.
 
     Roles: worker, server. Messages: Push, Pull, StopGradient.
     Reference: Tyurin and Richtárik, "Optimal Time Complexities of Parallel Stochastic Optimization

@@ -25,6 +25,7 @@ class RingmasterSGD(RestartingSGD):
             of |grad f|^2 = eps.
         stop_outdated: stop a gradient as soon as its delay reaches R, and restart its
             worker from the current x. Stopped gradients do not count against the budget.
+            Use it for simulated baselines; a real worker finishes the gradient and then drops it.
 
     Roles: worker, server. Messages: Push, Pull, StopGradient.
     Reference: Maranjyan, Tyurin and Richtárik, "Ringmaster ASGD: The First Asynchronous SGD with

@@ -21,7 +21,7 @@ class SoftsyncSGD(GatheringSGD):
 
     Args:
         splitting: n, between 1 (lambda gradients per step) and the number of workers (one gradient
-            per step).
+            per step). The number of gradients per step is rounded down.
         rule: Learning rate multiplier as a function of staleness.
 
     Roles: worker, server. Messages: Push, Pull.

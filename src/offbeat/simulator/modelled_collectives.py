@@ -2,6 +2,10 @@
 
 Each member of an all-reduce suspends with a `Meet`. When the last one has entered, the mean is
 computed directly, and the algorithm's cost model (its *price*) says when each member resumes.
+
+That is exact while the links carry no other traffic. Unless the cluster has timing settings (see
+`timing/collectives.py`), each message is simulated instead if links are unequal, there are outages,
+the members enter a "direct" all-reduce at different times, or `collectives` is "messages".
 """
 
 from __future__ import annotations

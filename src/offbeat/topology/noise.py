@@ -1,5 +1,10 @@
 """How well gossip averages the gradient noise of its workers.
 
+The spectral gap can rank graphs differently. With 16 workers, Metropolis-Hastings weights and a
+decay of 0.9, a star has a gap of 0.063 and 2.3 effective neighbors, and two cliques have a gap of
+0.023 and 9.5. Both functions assume that workers average after the gradient step, as
+`StochasticGradientPush` does; `DPSGD` averages before it.
+
 Study files can use both functions in their expressions; see `studies/probes.py`.
 
 Reference: Vogels, Hendrikx and Jaggi, "Beyond spectral gap: the role of the topology in
