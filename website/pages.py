@@ -98,19 +98,24 @@ def add(path: Path, files: dict[str, str | bytes]) -> None:
 
 
 def navigation(contents: str, generated: dict[str, list[str]]) -> str:
-    """Return the sections of docs/README.md and the `generated` ones as a nested list."""
+    """Return the sections of docs/README.md as a nested list.
+
+    `generated` maps the name of a listed page to the items that it introduces. Such a page becomes
+    a section of its own, with the title of its link.
+    """
     sections = {"Home": ["- [offbeat](index.md)", "- [Contents](contents.md)"]}
     for section in contents.split("\n## ")[1:]:
         title, *lines = section.splitlines()
         sections[title], indent = [], ""
         for line in lines:
+            link = re.fullmatch(r"- \[(.+)\]\((.+)\)", line)
             if line.startswith("### "):
                 sections[title].append(f"- {line.removeprefix('### ')}")
                 indent = "    "
-            elif line.startswith("- ["):
+            elif link and link[2] in generated:
+                sections[link[1]] = [line, *generated[link[2]]]
+            elif link:
                 sections[title].append(indent + line)
-    for title, lines in generated.items():
-        sections[title][1:1] = lines  # Directly after the section's index page.
     return UNSEARCHED + "".join(
         f"- {title}\n" + "".join(f"    {line}\n" for line in lines)
         for title, lines in sections.items()
@@ -134,9 +139,9 @@ def collect() -> dict[str, str | bytes]:
         add(path, files)
     pages = {name: text for name, text in files.items() if isinstance(text, str)}
     generated = {
-        "Studies": study_navigation(),
-        "Methods": add_methods(pages),
-        "API": add_api(pages),
-        "Commands": add_commands(pages),
+        site_name(DOCS / "studies/README.md"): study_navigation(),
+        "reference/methods.md": add_methods(pages),
+        "reference/api.md": add_api(pages),
+        "reference/commands.md": add_commands(pages),
     }
     return files | pages | {"SUMMARY.md": navigation(pages["contents.md"], generated)}
