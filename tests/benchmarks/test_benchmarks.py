@@ -435,6 +435,13 @@ def test_own_code_quick_mode_reports_a_run_and_a_comparison(tmp_path: Path):
     assert all(seconds > 0 for clocks in figures.values() for seconds in clocks.values())
 
 
+def test_fine_tuning_quick_mode_reports_time_and_memory(tmp_path: Path):
+    figures = figures_of("speed.fine_tuning", ["--quick", "--cases", "resnet"], tmp_path)
+    medians = figures["resnet"]["medians"]
+    assert medians["CPU time relative to the loop"] > 0
+    assert medians["memory relative to the loop"] > 1  # Each worker holds a gradient.
+
+
 def test_false_effects_quick_mode_reports_each_search(tmp_path: Path):
     figures = figures_of("accuracy.false_effects", ["--quick"], tmp_path)
     assert list(figures) == ["coarse grid", "full grid", "race"]

@@ -11,6 +11,7 @@ from tests.docs.pages import ROOT
 
 BENCHMARKS = ROOT / "benchmarks" / "results"
 PERFORMANCE = "docs/reference/performance"
+RESULTS = "benchmarks/results/README"
 
 
 def page(name: str) -> str:
@@ -37,15 +38,14 @@ def test_speed_against_a_plain_loop():
         for model, times in json.loads((BENCHMARKS / "own_models.json").read_text()).items()
     }
     for ratio in (min(ratios["lenet"]), max(ratios["transformer"])):
-        assert f"| {ratio:.2f} (" in page("docs/reference/performance")
+        assert f"| {ratio:.2f} (" in page(RESULTS)
 
 
 def test_speed_against_each_methods_own_loop():
     cases = json.loads((BENCHMARKS / "against_loops.json").read_text()).values()
     for loop in ("own", "plain"):
         ratios = [np.median(method[loop]) for case in cases for method in case.values()]
-        text = f"{min(ratios):.1f} to {max(ratios):.1f} times as long"
-        assert text in page("docs/reference/performance")
+        assert f"| {min(ratios):.1f}\N{EN DASH}{max(ratios):.1f} |" in page(PERFORMANCE)
 
 
 def test_the_wait_with_default_options():
@@ -53,7 +53,6 @@ def test_the_wait_with_default_options():
     for job in ("One run", "A tuned"):
         low, high = sorted(ratio for name, ratio in rows if name == job)
         assert f"{low} to {high} times as long" in page("README")
-        assert f"{low} to {high} times as long" in page(PERFORMANCE)
 
 
 def test_wall_time_on_two_cores():
@@ -64,7 +63,7 @@ def test_wall_time_on_two_cores():
         for data in ("tensors", "pictures")
     ]
     text = f"takes {min(ratios):.1f} to {max(ratios):.1f} times the"
-    assert text in page("benchmarks/results/README")
+    assert text in page(RESULTS)
 
 
 def test_speed_against_pfl():
@@ -72,11 +71,11 @@ def test_speed_against_pfl():
         (pd.DataFrame(case["offbeat"]) / pd.DataFrame(case["pfl"]))["ms per gradient"].median()
         for case in json.loads((BENCHMARKS / "federated.json").read_text()).values()
     ]
-    text = f"{min(ratios):.1f} to {max(ratios):.1f} times as long"
-    assert text in page("docs/reference/performance")
+    for ratio in ratios:
+        assert f"| {ratio:.2f} (" in page(RESULTS)
 
 
 @pytest.mark.parametrize("figure", ["median error is 19%", "the worst 36%"])
 def test_figures_without_a_result_file_match_their_page(figure):
-    assert figure in page("docs/reference/plan")
+    assert figure in page("docs/how-to/plan")
     assert figure in page("docs/status")
