@@ -111,6 +111,24 @@ def test_a_divergence_is_not_reused_once_its_cause_is_gone(monkeypatch):
         offbeat.run_sweep(broken, over={"seed": [0]}, directory="out")
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: compare({"a": AllReduceSGD()}).runs["a"][0],
+        lambda: simulate_experiment(experiment(), directory="out", resume=True),
+    ],
+)
+def test_saved_work_is_refused_while_its_first_steps_raise(monkeypatch, call):
+    loss = call().metrics[-1].loss
+    before = files()
+    monkeypatch.setenv("MOMENTUM", "high")
+    with pytest.raises(ValueError, match=r"first steps now fail .*'high'"):
+        call()
+    assert files() == before
+    monkeypatch.setenv("MOMENTUM", "0")
+    assert call().metrics[-1].loss == loss
+
+
 def test_a_checkpoint_and_a_finished_run_are_refused(monkeypatch):
     def interrupt(row):
         if row.samples:

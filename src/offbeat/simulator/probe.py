@@ -51,8 +51,12 @@ class Probe(TypedDict):
     """It is equal where they repeat up to rounding, since the random numbers are the same."""
 
 
-def probe(experiment: Experiment) -> Probe | None:
-    """Return how an experiment begins, or None if it raises an exception, which a run reports."""
+def probe(experiment: Experiment, *, is_saved: bool = False) -> Probe | None:
+    """Return how an experiment begins, or None if it raises an exception, which a run reports.
+
+    Raises:
+        ValueError: in place of that exception if `is_saved`, since saved work has begun without it.
+    """
     budget = replace(experiment.budget, accuracy=None, train_loss=None)
     try:
         experiment.problem.data()  # Only the first call may draw from the user's generators.
@@ -66,6 +70,11 @@ def probe(experiment: Experiment) -> Probe | None:
             )
             result = beginning.measure()
     except Exception as error:  # The user's code may raise anything.
+        if is_saved:
+            raise ValueError(
+                f"cannot check the saved work, since its first steps now fail ({error}); restore "
+                "the code and data that trained it, or choose another directory"
+            ) from error
         _log.info("cannot train for a few steps: %s", error)
         return None
     is_large = beginning.matrix.nbytes + beginning.setup.initial.nbytes >= LARGE_BYTES
@@ -84,7 +93,7 @@ def changed_beginning(saved: Sequence[Probe], now: Probe, experiment: Experiment
     comparable = [old for old in saved if old["machine"] == now["machine"]]
     comparable += [old for old in saved if old["draws"] == now["draws"]]
     change = _difference(comparable[0], now) if comparable else None
-    again = probe(experiment) if change else None
+    again = probe(experiment, is_saved=True) if change else None
     return change if again and not _difference(now, again) else None
 
 

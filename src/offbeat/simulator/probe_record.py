@@ -85,16 +85,16 @@ def check_probes(
             probed.append(members[0])
         for experiment, _, numbers in probed:
             settings = _checksum(experiment)
+            olds = [old for old in saved if old["numbers"] == numbers]
             with keeping_variables(experiment):
-                now = probe(experiment)
+                now = probe(experiment, is_saved=bool(olds))
                 if now is None:
                     continue
                 # Another release may describe the same settings in other words.
                 olds = [
                     old
-                    for old in saved
-                    if old["numbers"] == numbers
-                    and (old["settings"] == settings or old["machine"] != now["machine"])
+                    for old in olds
+                    if old["settings"] == settings or old["machine"] != now["machine"]
                 ]
                 change = changed_beginning(olds, now, experiment)
             if change:

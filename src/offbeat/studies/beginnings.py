@@ -54,7 +54,7 @@ class Beginnings:
         experiment = runner.build(runner.with_defaults(settings, self._defaults))
         probes = saved["probes"]
         with keeping_variables(experiment):
-            now = probe(experiment)
+            now = probe(experiment, is_saved=bool(probes))
             if now in probes:
                 return probes.index(now)
             if now and (not probes or changed_beginning(probes[-1:], now, experiment)):
