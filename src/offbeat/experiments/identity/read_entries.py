@@ -1,8 +1,9 @@
 """Find the only entries of a config that the user's code can read.
 
-A config is a dict, namespace or dataclass in a global or a closure. The code may read an entry by
-its literal name, give the config another name, or pass it to a function or class of the user's.
-After any other use, all entries count. Variables and attributes of one name are not told apart.
+A config is a dict, namespace or dataclass in a global, a closure or a dataset of the user's. The
+code may read an entry by its literal name, give the config another name, or pass it to a function
+or class of the user's. After any other use, all entries count. Variables and attributes of one name
+are not told apart.
 """
 
 from __future__ import annotations
@@ -15,15 +16,18 @@ from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
+from torch.utils.data import Dataset, IterableDataset
 
 from .definitions import is_users, is_users_function, variables_of
 from .digest import ReadEntries, operations_of, summarize_code
 from .reachable import Reachable
 from .syntax import function_body, is_generated, nested_code
-from .variables import members_of
+from .variables import attributes_of, members_of
 
 _BY_COMPUTED_NAME = {"getattr", "attrgetter", "__getattribute__", "__setattr__", "eval", "exec"}
 _REFLECTION = _BY_COMPUTED_NAME | {"vars", "locals", "globals", "__dict__", "f_locals", "f_globals"}
+_PLAIN_BASES = (torch.nn.Module, *IterableDataset.__mro__)
+"""The library's classes that read no config of a subclass."""
 
 
 def read_entries(root: object) -> ReadEntries:
@@ -32,12 +36,20 @@ def read_entries(root: object) -> ReadEntries:
     functions = list(filter(is_users_function, values))
     if any(_may_reach_unseen(each.__code__) for each in functions):
         return {}
-    variables = [(name, value) for each in functions for _, name, value in variables_of(each)]
-    plain = set(functions).difference(*map(_methods_on_library_base, values))
+    datasets = {id(each): each for each in values if _is_plain_dataset(type(each))}
+    others = (each for each in values if id(each) not in datasets and type(each) is not ModuleType)
+    # A library may read what any other object holds, such as the dict of a module's layers.
+    exposed = {id(value) for each in others for value in attributes_of(each).values()}
+    variables = [pair for each in datasets.values() for pair in attributes_of(each).items()]
+    variables += [(name, value) for each in functions for _, name, value in variables_of(each)]
+    derived = (each for each in values if isinstance(each, type) and not _is_plain(each))
+    inherited = (each for cls in derived for base in cls.__mro__ for each in vars(base).values())
+    plain = set(functions).difference(filter(is_users_function, inherited))
     found: ReadEntries = {}
     for name, config in dict(variables).items():
         is_config = type(config) in (dict, Namespace, SimpleNamespace)
-        if (is_config or dataclasses.is_dataclass(type(config))) and members_of(config):
+        is_config |= dataclasses.is_dataclass(type(config))
+        if is_config and members_of(config) and id(config) not in exposed:
             aliases = {alias for alias, value in variables if value is config}
             entries = _entries_read(config, aliases, functions, plain)
             if entries is not None:
@@ -52,12 +64,13 @@ def _may_reach_unseen(code: CodeType) -> bool:
     return is_reflective or "IMPORT_NAME" in operations
 
 
-def _methods_on_library_base(cls: object) -> list[FunctionType]:
-    """Return a class's methods if it inherits code that may read its attributes."""
-    bases = cls.__mro__ if isinstance(cls, type) else ()
-    if all(is_users(base.__module__) or base in (object, torch.nn.Module) for base in bases):
-        return []
-    return [each for base in bases for each in vars(base).values() if is_users_function(each)]
+def _is_plain(cls: type) -> bool:
+    """Return whether a class inherits no code that may read its attributes."""
+    return all(base in _PLAIN_BASES or is_users(base.__module__) for base in cls.__mro__)
+
+
+def _is_plain_dataset(cls: type) -> bool:
+    return issubclass(cls, Dataset) and _is_plain(cls) and not dataclasses.is_dataclass(cls)
 
 
 def _entries_read(
@@ -70,7 +83,9 @@ def _entries_read(
     while pending:
         for function, node, parent in _uses(pending.pop(), functions):
             match parent:
-                case ast.Subscript(slice=ast.Constant(value=key)) if is_dict:
+                case ast.Subscript(value=owner, slice=ast.Constant(value=key)) | ast.Call(
+                    ast.Attribute(owner, attr="get"), [ast.Constant(value=key), *_]
+                ) if is_dict and owner is node:
                     keys.add(key)
                     continue
                 case ast.Attribute(attr=key) if not is_dict and key in members:
@@ -92,7 +107,10 @@ def _entries_read(
 
 
 def _uses(name: str, functions: list[FunctionType]) -> Iterator[tuple[FunctionType, Any, Any]]:
-    """Yield each node that loads a name, with its parent. Both are None for unreadable code."""
+    """Yield each node that loads a name, with its parent. Both are None for unreadable code.
+
+    The parent of a keyword argument, and of the `config` in `config.get`, is the next one up.
+    """
     for function in functions:
         codes = (function.__code__, *nested_code(function.__code__))
         if all(name not in (*c.co_names, *c.co_varnames, *c.co_freevars) for c in codes):
@@ -101,12 +119,13 @@ def _uses(name: str, functions: list[FunctionType]) -> Iterator[tuple[FunctionTy
         if body is None:
             yield function, None, None
             continue
-        for parent in ast.walk(ast.Module(body if isinstance(body, list) else [body], [])):
-            for child in () if isinstance(parent, ast.keyword) else ast.iter_child_nodes(parent):
-                node: Any = child.value if isinstance(child, ast.keyword) else child
-                is_named = name in (getattr(node, "id", None), getattr(node, "attr", None))
-                if is_named and (type(node.ctx) is ast.Load or type(parent) is ast.AugAssign):
-                    yield function, node, parent
+        nodes = ast.walk(ast.Module(body if isinstance(body, list) else [body], []))
+        parents: Any = {child: each for each in nodes for child in ast.iter_child_nodes(each)}
+        for node, parent in parents.items():
+            is_named = name in (getattr(node, "id", None), getattr(node, "attr", None))
+            if is_named and (type(node.ctx) is ast.Load or type(parent) is ast.AugAssign):
+                is_in_call = type(parent) is ast.keyword or getattr(parent, "attr", "") == "get"
+                yield function, node, parents[parent] if is_in_call else parent
 
 
 def _parameter(

@@ -102,7 +102,7 @@ def _code_in(value: Any) -> Iterator[object]:
     elif isinstance(value, _COLLECTIONS):
         held = value.values() if isinstance(value, dict) else value
     else:
-        held = () if isinstance(value, type) else _attributes_of(value).values()
+        held = () if isinstance(value, type) else attributes_of(value).values()
     for each in held:
         may_hold_code = isinstance(each, _COLLECTIONS | Dataset | DatasetSplit)
         if may_hold_code or callable(each) or _is_users_object(each):
@@ -179,11 +179,11 @@ def members_of(value: Any) -> dict[str, Any] | None:
     if isinstance(value, torch.nn.Module):
         return {name: item for name, item in vars(value).items() if name != "training"}
     if isinstance(value, Namespace | SimpleNamespace) or _is_users_object(value):
-        return _attributes_of(value) or None
+        return attributes_of(value) or None
     return None
 
 
-def _attributes_of(value: Any) -> dict[str, Any]:
+def attributes_of(value: Any) -> dict[str, Any]:
     """Return an object's attributes without calling its `__getattr__`, which may raise anything."""
     with suppress(AttributeError):
         return object.__getattribute__(value, "__dict__")

@@ -268,9 +268,10 @@ class Checkpointing:
                     f"{change}; resume it on the machine that saved it, or start a new run"
                 )
             if change:
+                how = "" if shorter is experiment else " and pass the larger budget only to offbeat"
                 raise CheckpointError(
-                    f"the checkpoint {saved.path} is from before {change}; undo the change, or "
-                    "start a new run"
+                    f"the checkpoint {saved.path} is from before {change}; undo the change{how}, "
+                    "or start a new run"
                 )
             if saved.path and not has_checksums(saved.inputs):
                 say_unverified(saved.path, inputs_of([experiment]))
