@@ -46,6 +46,13 @@ def test_a_run_saves_the_overlap_that_it_used(tmp_path):
         simulate(WITHOUT, directory=tmp_path, resume=True)
 
 
+def test_an_overlap_that_is_not_the_default_is_not_taken_for_it(tmp_path):
+    cluster = Cluster(workers=2, all_reduce="gloo")
+    sweep(tmp_path, {"seed": [0]}, replace(cluster, backward=2 / 3, bucket_size="auto"))
+    with pytest.raises(ValueError, match=r"cluster\.b"):
+        sweep(tmp_path, {"seed": [0]}, cluster)
+
+
 def test_a_sweep_continues_and_is_read_if_only_some_of_its_runs_overlap(tmp_path):
     for sizes in ([1000, 10**7], [1000, 10**7, 10**8]):
         sweep(tmp_path, {"cluster.parameters": sizes})

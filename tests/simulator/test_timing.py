@@ -225,6 +225,27 @@ def test_a_large_model_overlaps_by_default_and_is_never_slower(latency):
     assert latency or default < 0.8 * without
 
 
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("model", [{"parameters": "30M"}, {"trained": ((1 << 17,), (1 << 18,))}])
+def test_the_default_overlap_slows_no_algorithm_with_unequal_workers(algorithm, model):
+    settings = {"all_reduce": algorithm, "workers": 5, "latency": "1ms", **model}
+    for seconds, slow in ((0.002, {}), (0.01, {1: 8}), (0.2, {4: 3})):
+        settings |= {"compute": Lognormal(seconds=seconds, sigma=0.6), "slow": slow}
+        default, without = (simulate(m.AllReduceSGD(), backward=b, **settings) for b in (None, 0))
+        assert default.seconds <= without.seconds
+        default, without = (
+            simulate(m.LocalSGD(local_steps=2), backward=b, **settings) for b in (None, 0)
+        )
+        assert default.seconds == without.seconds
+
+
+@pytest.mark.parametrize("algorithm", ["ring", "whole-ring", "tree", "nccl"])
+def test_the_default_overlap_hides_communication_behind_a_long_backward_pass(algorithm):
+    settings = {"all_reduce": algorithm, "compute": Lognormal(seconds=4, sigma=0.1), **GIGABYTE}
+    default, without = (simulate(m.AllReduceSGD(), backward=b, **settings) for b in (None, 0))
+    assert default.seconds < 0.85 * without.seconds
+
+
 @pytest.mark.parametrize(
     "settings",
     [

@@ -8,7 +8,7 @@ as those of another, usually larger one: the *timed model*.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from numbers import Real
 from typing import Literal, get_args
@@ -102,9 +102,11 @@ class Cluster:
             precedence, and the five `*_seconds` costs scale from this size to that one.
         backward: fraction of a gradient's time spent in the backward pass. Gradient all-reduce
             overlaps with it in buckets, as in DDP; 0 disables overlap. Default: 2/3 for a timed
-            model above 1 MiB, with priced collectives and equal links, and 0 otherwise.
-        bucket_size: bytes per gradient bucket, or "auto" for the fastest size of at least 25MiB.
-            Default: 25MiB if `backward` is set, and "auto" otherwise.
+            model above 1 MiB, with priced collectives and equal links, and 0 otherwise. With
+            "direct", "shared", "gloo" or "nccl", the default also needs `parameters` or `shapes`.
+        bucket_size: bytes per gradient bucket, or "auto" for the fastest size of at least 25MiB,
+            and one bucket in any step that it would slow. Default: 25MiB if `backward` is set, and
+            "auto" otherwise.
         optimizer_seconds: time for an optimizer step on the whole model.
         average_seconds: time to add or copy one received model.
         compress_seconds: time to compress the whole model.
@@ -337,3 +339,13 @@ class Cluster:
         require_distribution(compute := self.computes.get(rank, self.compute))
         times = compute.stream(rng)
         return (seconds * factor for seconds in times)
+
+
+def overlaps_by_default(setting: Callable[[str], object]) -> bool:
+    """Return whether a large model overlaps by default, given a cluster's settings by name."""
+    if any(map(setting, ("access", "sites", "outages"))) or setting("collectives") == "messages":
+        return False
+    # These send real messages if their members start at different times. A timed model replaces
+    # that by an approximation, so overlap alone would change the time of every collective.
+    needs_messages = setting("all_reduce") in ("direct", "shared", "gloo", "nccl")
+    return not needs_messages or any(map(setting, ("parameters", "shapes")))

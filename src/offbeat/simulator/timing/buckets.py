@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ...cluster.description import BACKWARD_SHARE, DDP_BUCKET_BYTES, Cluster
+from ...cluster.description import BACKWARD_SHARE, DDP_BUCKET_BYTES, Cluster, overlaps_by_default
 from .sizes import ModelSizes
 
 FIRST_BUCKET_BYTES = 1 << 20
@@ -17,8 +17,8 @@ MAX_BUCKETS = 1_000_000
 
 def with_default_overlap(cluster: Cluster, model: ModelSizes) -> Cluster:
     """Return the cluster with the defaults of `backward` and `bucket_size`, if it overlaps."""
-    is_priced = cluster.collectives == "priced" and cluster.uniform
-    if cluster.backward is not None or not is_priced or model.nbytes <= FIRST_BUCKET_BYTES:
+    applies = cluster.backward is None and overlaps_by_default(vars(cluster).get)
+    if not applies or model.nbytes <= FIRST_BUCKET_BYTES:
         return cluster
     # Every bucket pays the latency, so DDP's size can be slower than no overlap.
     return replace(cluster, backward=BACKWARD_SHARE, bucket_size=cluster.bucket_size or "auto")

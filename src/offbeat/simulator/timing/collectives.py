@@ -132,13 +132,37 @@ class TimedCollectives(ModelledCollectives):
     def _best_buckets(
         self, hosts: Hosts, ready: NDArray[np.int64], backward: NDArray[np.int64]
     ) -> list[int]:
-        """Return the bucket sizes that finished soonest in the group's first all-reduce."""
+        """Return the bucket sizes that finished soonest in the group's first all-reduce.
+
+        With "auto", return one bucket instead whenever any member would finish sooner with it.
+        """
         if hosts not in self._buckets:
             self._buckets[hosts] = min(
                 self._candidates,
                 key=lambda buckets: self._schedule(hosts, buckets, ready, backward)[1],
             )
-        return self._buckets[hosts]
+        buckets = self._buckets[hosts]
+        if len(buckets) == 1 or self._cluster.bucket_size != "auto":
+            return buckets
+        whole = [sum(buckets)]
+        overlapped, plain = (self._finished(hosts, b, ready, backward) for b in (buckets, whole))
+        return buckets if all(overlapped <= plain) else whole
+
+    def _finished(
+        self,
+        hosts: Hosts,
+        buckets: list[int],
+        ready: NDArray[np.int64],
+        backward: NDArray[np.int64],
+    ) -> NDArray[np.int64]:
+        """Return when each member would finish, without occupying any link."""
+        if len(buckets) == 1 and self._staggered:  # Early members need not wait for the last.
+            idle = network_of(self._cluster, self._hosts)
+            example = self._dummy_vector(buckets[0])
+            return np.array(self.algorithm.price(idle, hosts, ready.tolist(), example).finished)
+        last = self._profile(hosts, buckets[-1])
+        start = self._schedule(hosts, buckets, ready, backward)[1] - last.duration
+        return start + np.array(last.price.finished)
 
     def _schedule(
         self,
