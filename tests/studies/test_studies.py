@@ -78,6 +78,9 @@ def test_a_study_trains_again_after_a_library_changes(write, tmp_path, monkeypat
         patch.setattr(torch.nn.ReLU, "forward", lambda self, x: x.tanh())
         assert run(STUDY.replace("0.5", "0.4")) == first  # No run has the probed rate now.
         assert run(STUDY.replace("0.5", "0.4")) == 0
+        patch.setattr(torch.nn.ReLU, "forward", lambda self, x: 1 / 0)
+        with pytest.raises(ValueError, match=r"first steps now fail .*division by zero"):
+            run()
     assert run() == 0
 
 
