@@ -4,6 +4,7 @@ import textwrap
 
 import pytest
 import torch
+from matplotlib import pyplot
 
 import offbeat
 from offbeat.methods import SGD, AsyncSGD
@@ -95,6 +96,14 @@ def test_the_variable_is_named_unless_the_user_names_the_group():
     assert list(rankings({"both": runs})[0].groups) == ["both"]
     other_method = train(script(sources[1]), 0, AsyncSGD)
     assert "args.factor was changed" in str(offbeat.compare_runs([runs[0], other_method]))
+
+
+def test_a_figure_marks_another_value_as_an_edit_unless_the_user_names_the_groups():
+    low, high = ([train(script(SETTINGS["global"].format(value)))] for value in (0.5, 1.5))
+    assert offbeat.plot({"low": low, "high": high}).axes[0].get_title() == ""
+    assert "SCALE was changed" in str(offbeat.compare_runs({"low": low, "high": high}))
+    assert "code changed" in offbeat.plot(low + high).axes[0].get_title()
+    pyplot.close("all")
 
 
 @pytest.mark.parametrize(("values", "expected"), [((1 / 3, 1 / 3 + 1e-9), [2]), ((0.5, 2), [1, 1])])

@@ -113,16 +113,19 @@ def _are_stages(one: History, other: History) -> bool:
     )
 
 
-def edit_notes(runs: Sequence[History], version_notes: Iterable[str]) -> list[str]:
-    """Return the notes of `split_at_edits`, and name an edit between any two of the runs."""
-    notes = list(dict.fromkeys(version_notes))
+def edit_notes(runs: Sequence[History], notes: Iterable[str], is_named: bool = False) -> list[str]:
+    """Return the `notes` of `split_at_edits`, and name an edit between any two of the runs.
+
+    With `is_named`, the user has named the groups, so another value of a variable is no edit.
+    """
+    notes = list(dict.fromkeys(notes))
     by_code = defaultdict[str, list[History]](list)
     for run in runs:
         record = _record_of(run) or {}
         by_code[repr([record.get("code"), record.get("variables")])].append(run)
     for before, after in itertools.combinations(by_code.values(), 2):
         change = code_change(_record_of(before[0]), _record_of(after[0]))
-        change = change or _variable_change(before[0], after[0])
+        change = change if is_named else change or _variable_change(before[0], after[0])
         if change and not _are_rows_of_one_source(before, after):
             others = [note for note in notes if note not in (_BY_CODE, _BY_VARIABLE)]
             return [f"Between these runs, {change}.", *others]

@@ -278,10 +278,11 @@ def chart_of(
 
 def mark_unfinished(chart: Chart, ranking: Ranking) -> Chart:
     """Say above the panels if runs are missing or not alike, since an image has no caption."""
+    is_named = all(each.key is not None for each in ranking.named)
     marks = {
         "unfinished": ranking.table.unfinished,
         "different data": ranking.table.data_notes,
-        "code changed between runs": edit_notes(ranking.table.runs, ()),
+        "code changed between runs": edit_notes(ranking.table.runs, (), is_named),
     }
     if not (text := ", ".join(mark for mark, notes in marks.items() if notes)):
         return chart
