@@ -87,7 +87,7 @@ def test_a_table_of_the_user_is_timed_at_the_batch_size_that_ran(tmp_path, capsy
     offbeat.simulate(SGD(), problem, cluster=Cluster(workers=4), budget=budget, directory=tmp_path)
     printed = capsys.readouterr().err
     assert "took 250 ms on this machine (batch size 7)" in printed
-    assert "choose a new directory" in printed
+    assert "needs a new directory" in printed
     assert sizes == {7}
 
 

@@ -53,7 +53,7 @@ def note_gradient_time(experiments: list[Experiment], *, has_directory: bool = F
             f"simulated times assume the default of {format_seconds(DEFAULT_SECONDS)} per "
             f"gradient, and a minibatch gradient of your model took {format_seconds(seconds)} "
             f"on this machine (batch size {own[0].batch_size}); to use that, pass {setting}"
-            + (", and choose a new directory" if has_directory else "")
+            + (", which needs a new directory" if has_directory else "")
         )
 
 
