@@ -183,13 +183,13 @@ def test_find_store_retries_if_the_connection_closes_before_the_handshake(
 
 
 def test_store_starts_without_libuv_if_libuv_rejects_the_descriptor(monkeypatch):
-    def torch_2_6(host, port, *, master_listen_fd, use_libuv=True, **_):
+    def without_libuv(host, port, *, master_listen_fd, use_libuv=True, **_):
         if use_libuv:
             raise RuntimeError("The libuv TCPStore backend does not support an listen fd")
         with socket.socket(fileno=master_listen_fd) as listener:
             return listener.getsockname() == (host, port)
 
-    monkeypatch.setattr(stores, "TCPStore", torch_2_6)
+    monkeypatch.setattr(stores, "TCPStore", without_libuv)
     assert serve_store("127.0.0.1", 0) is True
 
 

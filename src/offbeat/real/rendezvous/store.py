@@ -69,9 +69,9 @@ def _shared_tcp_store(host: str, port: int, listener: int) -> TCPStore:
         master_listen_fd=listener,
     )
     try:
-        return start()
-    except RuntimeError:
-        # In old versions of torch, only the backend that is now deprecated accepts a descriptor.
+        # Before torch 2.8, libuv refuses a descriptor, and prints an error.
+        return start(use_libuv=torch.__version__ >= "2.8")
+    except RuntimeError:  # Some builds of torch have no libuv.
         return start(use_libuv=False)
 
 
