@@ -726,7 +726,7 @@ def test_optimizer_state_that_belongs_to_no_parameter_is_refused():
 
 
 def test_documented_examples_read_a_node_checkpoint(tmp_path: Path, monkeypatch, capsys):
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "checkpoints.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "saved-work.md").read_text()
     simulation, data = a_state(problem=Digits())
     folder = tmp_path / "runs" / "long" / "checkpoints" / "20480"
     folder.mkdir(parents=True)

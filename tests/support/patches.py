@@ -4,7 +4,7 @@ from pathlib import Path
 
 from offbeat.util import patches
 
-PAGE = Path(patches.__file__).with_suffix(".md")
+PAGE = Path(__file__).parents[2] / "src/offbeat/util/patches.md"
 
 
 def documented():

@@ -120,6 +120,8 @@ def test_a_run_that_began_without_the_check_still_resumes(monkeypatch, tmp_path)
     settings = {"directory": tmp_path, "checkpoint": 1000}
     with monkeypatch.context() as patch:
         patch.setattr(simulation, "require_same_on_shards", lambda setup: None)
+        # Releases without the check saved no probe either.
+        patch.setattr("offbeat.simulator.probe_record.probe", lambda *_, **__: None)
         expected = train(faster_head)
         with pytest.raises(KeyboardInterrupt):
             train(faster_head, progress=interrupt, **settings)
