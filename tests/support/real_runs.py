@@ -133,6 +133,6 @@ def parents() -> dict[int, int]:
             state, parent, *_ = stat.read_text().rsplit(")", 1)[1].split()
             if state != "Z":
                 found[int(stat.parent.name)] = int(parent)
-        except (FileNotFoundError, ProcessLookupError):
+        except OSError:  # The process has ended. Wine reports that as a PermissionError.
             continue
     return found
