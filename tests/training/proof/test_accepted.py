@@ -32,7 +32,12 @@ UNPROVED = {
     "CachedMaskLm": "an assignment to `.src_mask`",
     "LlamaBlock": "`view_as_complex`",
     "LoraLinear": "`+=`, which could change a stored Parameter",
-    "DomainAdversarial": "an assignment to `.alpha`",
+    # Newer versions of torch implement `apply` in C, where the proof cannot follow it.
+    "DomainAdversarial": (
+        "an assignment to `.alpha`"
+        if hasattr(torch.autograd.Function.apply, "__func__")
+        else "`.apply` of ReverseLayer"
+    ),
     "NumberedLayers": "`getattr`",
     "DeepFm": "ndarray",
     "smoothed": "`.data`",
