@@ -80,13 +80,13 @@ class FadeIn(nn.Module):
     def __init__(self, kind):
         super().__init__()
         self.kind, self.step = kind, 0
-        self.history, self.total = [], torch.zeros(())
+        self.history, self.total = [], torch.zeros((), dtype=torch.float64)
 
     def forward(self, x):
         if self.kind == "counter":
             self.step += self.training
         elif self.training:
-            self.history.append(x.detach().float().tanh().square().mean())
+            self.history.append(x.detach().double().tanh().square().mean())
             self.total += self.history[-1]
         return x * (0.5 + min(1.0, (self.step + len(self.history) + float(self.total)) / 8))
 
