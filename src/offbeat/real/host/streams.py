@@ -87,6 +87,9 @@ class StreamLock:
 
     __enter__, __exit__ = acquire, release
 
+    def locked(self) -> bool:
+        return self._lock.locked()
+
     # `threading.Condition` calls these to release all levels while it waits.
 
     def _is_owned(self) -> bool:
