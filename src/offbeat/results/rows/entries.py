@@ -15,6 +15,7 @@ from ...runs.outcome import artifacts_of
 from ...runs.run import Metrics, Run
 from ...runs.setting_text import with_units
 from ...util.errors import Failure, failure_of
+from ...util.fields import have_equal_fields
 from .provenance import Record
 from .settings import Settings, settings_as_text
 from .target import Mode, Target
@@ -46,6 +47,8 @@ class Trial:
     settings: Settings = ()
     _has_rising_loss: bool = field(default=False, repr=False, compare=False)
     """Whether the loss ended above its start."""
+
+    __eq__ = have_equal_fields
 
     @property
     def score(self) -> tuple[float, float]:

@@ -20,6 +20,7 @@ from ...runs.outcome import SHORTFALL_LABELS, has_flat_loss, stop_text, summariz
 from ...runs.run import Run, load_run
 from ...textio.csv_output import write_rows
 from ...util.errors import error_fields
+from ...util.fields import have_equal_fields
 
 SEED = "seed"
 ROW_METRICS = ("accuracy", "loss", "seconds", "samples", "staleness_mean", "staleness_max", "bytes")
@@ -62,6 +63,8 @@ class Row:
     shortfall: str = ""
     notes: tuple[str, ...] = ()
     barely_trained: bool = False
+
+    __eq__ = have_equal_fields
 
     def get(self, metric: str) -> float:
         """Return the final value of any metric, or NaN."""
