@@ -1,4 +1,5 @@
-# `make demo` and `make test` work on a fresh machine with Python 3.11 or later and make.
+# `make demo` and `make test` work on a fresh machine with make and Python 3.14.
+# The demo also works on Python 3.15, for which Ray, a development dependency, has no build.
 
 PYTHON ?= python3
 SCRIPTS := $(if $(filter Windows_NT,$(OS)),Scripts,bin)
@@ -24,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 install = $(UV) $(1) || $(PIP) $(1)
 
 $(HAS_UV):
-	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit("offbeat requires Python 3.11 or later; name one, as in: make demo PYTHON=python3.12")'
+	@$(PYTHON) -c 'import sys; sys.version_info < (3, 14) and sys.exit("offbeat requires Python 3.14 or later; name one, as in: make demo PYTHON=python3.14")'
 	$(PYTHON) -m venv .venv
 	$(PIP) uv
 	touch $@
@@ -76,20 +77,23 @@ coverage: $(READY)
 	$(BIN)/coverage html --quiet
 	$(BIN)/coverage report
 
-# The quick tests with the oldest and the newest supported dependencies. Each gets an environment of
-# several gigabytes in build/, with a wheel of offbeat. Test tools and extras are the newest that fit.
+# The quick tests with the oldest and the newest supported Python and dependencies. Each gets an
+# environment of several gigabytes in build/, with a wheel of offbeat. Test tools and extras are the
+# newest that fit.
+INTERPRETER_oldest := .venv
+INTERPRETER_newest := 3.15
 CONSTRAINTS_oldest := -c build/oldest.txt
 # Old packages use what their own newer dependencies have deprecated.
 WARNINGS_oldest := -W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning
 
-# Turn each of [project].dependencies, such as numpy>=2.0, into a constraint such as numpy==2.0.*.
+# Turn each of [project].dependencies, such as numpy>=2.3, into a constraint such as numpy==2.3.*.
 build/oldest.txt: pyproject.toml
 	mkdir -p build
 	sed -nE '/^dependencies = \[/,/^]/s/^ *"([A-Za-z0-9_.-]+)[^>]*>=([0-9.]+).*/\1==\2.*/p' $< > $@
 
 define wheel_environment
 	rm -rf build/$@ build/lib.*
-	$(BIN)/uv venv --quiet --python .venv build/$@
+	$(BIN)/uv venv --quiet --python $(INTERPRETER_$*) build/$@
 	$(BIN)/uv pip install --quiet --python build/$@ $(1)
 endef
 

@@ -24,7 +24,7 @@ jobs:
     timeout-minutes: 90
     container:
       # Debian packages Chromium, and the multi-machine tests create network namespaces as root.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 2g
     steps:
       - uses: actions/checkout@v5
@@ -42,8 +42,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { versions: oldest, python: "3.11" }
-          - { versions: newest, python: "3.14" }
+          - { versions: oldest, python: "3.14" }
+          - { versions: newest, python: "3.15" }
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -63,7 +63,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - run: python -m pip install -e ".[test]"
       - run: pytest -m "not slow" -ra -n 3 --dist worksteal
 
@@ -75,7 +75,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make wheel PYTHON=python
       - uses: actions/upload-artifact@v6
         with:

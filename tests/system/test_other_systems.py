@@ -46,5 +46,5 @@ def test_make_refuses_an_old_python_before_it_creates_an_environment(tmp_path):
     command = ["make", "-f", makefile, ".venv/.uv", f"PYTHON={sys.executable}", "PIP=false"]
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert "requires Python 3.11 or later" in done.stderr
+    assert "requires Python 3.14 or later" in done.stderr
     assert not (tmp_path / ".venv").exists()
