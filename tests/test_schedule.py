@@ -50,7 +50,6 @@ def test_polynomial_warms_up_linearly_then_decays():
 
 
 @pytest.mark.parametrize("power", [1.0, 2.0])
-@pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR in PyTorch 2.6.
 def test_polynomial_matches_torch_schedulers(power):
     steps, warmup, batch = 20, 5, 32
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)

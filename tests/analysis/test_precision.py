@@ -14,9 +14,8 @@ from offbeat.methods import SGD
 from offbeat.problems import Split, Supervised
 from offbeat.testing import simulated, small_experiment
 
-HAS_TREE = hasattr(cudnn, "conv")
-LEAVES = [cudnn.conv, cudnn.rnn, backends.cuda.matmul] if HAS_TREE else []
-NODES = [backends, cudnn, *LEAVES, backends.mkldnn.matmul] if HAS_TREE else []
+LEAVES = [cudnn.conv, cudnn.rnn, backends.cuda.matmul]
+NODES = [backends, cudnn, *LEAVES, backends.mkldnn.matmul]
 OLDER = [
     "pass",
     "cudnn.allow_tf32 = False",
@@ -52,7 +51,7 @@ def defaults():
     cudnn.allow_tf32 = True
 
 
-@pytest.mark.parametrize("setting", OLDER + NEWER * HAS_TREE)
+@pytest.mark.parametrize("setting", OLDER + NEWER)
 def test_tf32_is_off_only_during_a_measure(setting):
     def loss(outputs, targets):
         assert all(leaf.fp32_precision != "tf32" for leaf in LEAVES)
@@ -88,12 +87,11 @@ with without_tf32(on_cuda=False), cudnn.flags(enabled=False):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not HAS_TREE, reason="needs PyTorch 2.9")
 def test_the_generic_switch_still_works_afterwards():
     subprocess.run([sys.executable, "-c", NEW_PROCESS], check=True)
 
 
-@pytest.mark.parametrize("setting", ["pass", *NEWER[1:2] * HAS_TREE])
+@pytest.mark.parametrize("setting", ["pass", NEWER[1]])
 def test_a_recurrent_model_tracks_its_gradient_norm(setting):
     class Recurrent(nn.GRU):
         def forward(self, x):

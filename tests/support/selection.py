@@ -30,7 +30,6 @@ KNOWN_SKIPS = (
     r"mounting a small tmpfs is not permitted",
     r"this user may not lock memory",
     r"a processor that rounds once",
-    r"this Python keeps the exit status of a child",
 )
 SLOW_MODULE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 

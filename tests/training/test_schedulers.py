@@ -20,9 +20,6 @@ from offbeat.testing import simulated, small_experiment
 from offbeat.testing.resumption import is_same_run, run_with_resumptions
 from offbeat.training.experiment_setup import ExperimentSetup
 
-# In PyTorch 2.6, `SequentialLR` triggers this warning itself, also in a plain loop.
-pytestmark = pytest.mark.filterwarnings("ignore:The epoch parameter in `scheduler.step")
-
 STEPS, STEPS_PER_EPOCH = 24, 4  # With four workers.
 
 

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from offbeat.problems.optimum import as_finite_tensor, optimum_argument
 from offbeat.problems.problem import Data, Problem
-from offbeat.util.fields import have_equal_fields
 from offbeat.problems.samples import Split
+from offbeat.util.fields import have_equal_fields
 from offbeat.util.numeric import convert_numbers
 
 

@@ -271,7 +271,6 @@ def optimizer_factory(
         probes = [probe.optimizer if isinstance(probe, Delayed) else probe for probe in probes]
         groups = [probe.param_groups[0] for probe in probes]
         first = groups[0]
-        first.setdefault("decoupled_weight_decay", kind is AdamW)  # Absent in PyTorch 2.6.
         # The batched rules apply only to an unmodified optimizer, with equal betas in all replicas.
         if (
             type(probes[0]) is kind

@@ -144,8 +144,6 @@ def _diameter(union: scipy.sparse.csr_array) -> int:
     if edges == size * (size - 1):
         return int(size > 1)  # A large complete graph has too many edges to search.
     graph = union.T.tocsr()
-    # SciPy 1.13 and 1.14 take only 32-bit indices.
-    graph.indices, graph.indptr = graph.indices.astype(np.int32), graph.indptr.astype(np.int32)
     # Search from at most 1024 workers at a time, to bound the memory.
     blocks = np.array_split(np.arange(size), math.ceil(size / 1024))
     return int(max(shortest_path(graph, unweighted=True, indices=k).max() for k in blocks))

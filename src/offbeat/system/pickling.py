@@ -64,8 +64,6 @@ class Pickler(cloudpickle.Pickler):
             return getattr, (dataclasses, "MISSING")
         if type(obj) is CodeType:  # cloudpickle 3.1.3 drops the file name, which errors report.
             return _rebuild_code, (marshal.dumps(obj), _cell_of(obj))
-        if type(obj) is functools.cached_property:  # Holds a lock in Python 3.11.
-            return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
         if type(obj) is _LRU_CACHE_TYPE and obj.__module__ == "__main__":
             if not self.imports_main:
                 return _rebuild_lru_cache, (obj.__wrapped__, obj.cache_parameters())

@@ -21,7 +21,6 @@ def process_group():
 
 
 @pytest.mark.filterwarnings("ignore:Dynamo does not know how to trace")
-@pytest.mark.filterwarnings("ignore:Graph break due to unsupported builtin")  # In PyTorch 2.6.
 def test_observe_collectives_reports_operation_and_line_and_restores_process_group():
     before, outer, inner = dict(vars(dist.ProcessGroup)), [], []
     with observe_collectives(outer.append):

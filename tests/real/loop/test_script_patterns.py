@@ -441,8 +441,6 @@ def train_without_a_with_block(out: Path, ending: str) -> None:
     train(model, optimizer, 2 + 4 * rank)
     if rank == 0 and ending == "raise":
         raise KeyError
-    if rank == 0 and ending == "SystemExit":
-        raise SystemExit(4)
     if rank == 0:
         with contextlib.redirect_stderr(io.StringIO()):
             traceback.print_exc()  # Only a call by multiprocessing means a failure.
@@ -460,13 +458,11 @@ def spawned(out: Path, _: str) -> None:
 
 @pytest.mark.parametrize(
     ("ending", "codes"),
-    [("0", [0, 0]), ("3", [3, 1]), ("raise", [1, 1]), ("SystemExit", [4, 1]), ("spawn", [1, 1])],
+    [("0", [0, 0]), ("3", [3, 1]), ("raise", [1, 1]), ("spawn", [1, 1])],
 )
 def test_a_rank_that_exits_without_closing_serves_the_others_unless_it_failed(
     ending, codes, tmp_path
 ):
-    if ending == "SystemExit" and sys.version_info >= (3, 12, 4):
-        pytest.skip("this Python keeps the exit status of a child to itself")
     job = spawned if ending == "spawn" else train_without_a_with_block
     ended = run_ranks(job, 2, tmp_path, ending)
     assert [rank.returncode for rank in ended] == codes, ended

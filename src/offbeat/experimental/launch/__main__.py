@@ -31,8 +31,6 @@ def _run(arguments: list[str]) -> None:
     run_module: Any = runpy._run_module_as_main  # pyright: ignore[reportAttributeAccessIssue]
     main = sys.modules["__main__"] = ModuleType("__main__")
     vars(main).update(__builtins__=builtins)
-    if sys.version_info < (3, 14):
-        vars(main).update(__annotations__={})
     if arguments[0] == "-m":
         sys.argv = ["-m", *arguments[2:]]
         run_module(arguments[1])

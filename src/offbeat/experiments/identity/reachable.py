@@ -108,7 +108,7 @@ def _module_attributes(
     loaded: object = None
     for operation, name in operations_of(code):
         owner, loaded = loaded, None
-        is_attribute = operation in ("LOAD_ATTR", "LOAD_METHOD")
+        is_attribute = operation == "LOAD_ATTR"
         if operation in ("LOAD_GLOBAL", "LOAD_NAME"):
             loaded = namespace.get(name)
         elif is_attribute and isinstance(owner, ModuleType) and name in vars(owner):

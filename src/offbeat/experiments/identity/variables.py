@@ -142,7 +142,7 @@ def _names_in(code: CodeType) -> Iterator[str]:
         elif operation == "DICT_MERGE":
             yield f"**{last}"
         elif isinstance(argument, str):
-            if operation in ("LOAD_ATTR", "LOAD_METHOD"):
+            if operation == "LOAD_ATTR":
                 yield f"self.{argument}" if last == "self" else argument
             elif operation == "LOAD_CONST":
                 yield argument

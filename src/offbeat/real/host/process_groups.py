@@ -120,7 +120,7 @@ class ProcessGroup:
     def end(self) -> None:
         """Stop the runner and abort any collective in progress."""
         self.runner.jobs.put(None)
-        abort = getattr(self._backend, "abort", lambda: None)  # Gloo has no `abort` in torch 2.6.
+        abort = getattr(self._backend, "abort", lambda: None)  # There may be no backend yet.
         if isinstance(self._backend, distributed.ProcessGroupGloo):
             abort()
         else:  # NCCL's abort waits for the other ranks.
@@ -323,13 +323,11 @@ def _gloo(
     store: Any, index: int, size: int, ip: str, device: torch.device, timeout: timedelta | None
 ) -> Any:
     gloo_class = distributed.ProcessGroupGloo
-    has_set_timeout = hasattr(gloo_class, "set_timeout")  # Not in torch 2.6.
-    connect_timeout = timeout or (CONNECT_TIMEOUT if has_set_timeout else TRANSFER_TIMEOUT)
+    connect_timeout = timeout or CONNECT_TIMEOUT
     backend = gloo_class(
         store, index, size, gloo_options([gloo_class.create_device(hostname=ip)], connect_timeout)
     )
-    if has_set_timeout:
-        backend.set_timeout(timeout or TRANSFER_TIMEOUT)
+    backend.set_timeout(timeout or TRANSFER_TIMEOUT)
     return backend
 
 

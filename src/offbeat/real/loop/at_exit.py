@@ -16,11 +16,10 @@ import threading
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
-from multiprocessing.util import Finalize
 from typing import Any, ClassVar
 
 from ...util.callers import is_called_from
-from ...util.errors import RunError, is_failure
+from ...util.errors import RunError
 from ...util.notices import say
 from ...util.patches import wrap
 
@@ -101,9 +100,6 @@ class _OpenBlocks:
         register: Any = threading._register_atexit  # pyright: ignore[reportAttributeAccessIssue]
         with contextlib.suppress(RuntimeError):  # Raised if the main thread has already exited.
             register(self._end_all)
-        # Before Python 3.12.4, a child of multiprocessing runs its finalizers while its exception
-        # propagates, so use one to see that exception.
-        Finalize(None, self._note_exception, exitpriority=0)
 
     def add(self, end: End) -> None:
         if not self._ends:
@@ -135,9 +131,6 @@ class _OpenBlocks:
         """Count a traceback as a failure if `multiprocessing` prints it for a crashed child."""
         self._has_failed |= is_called_from("multiprocessing.process", through=wrap.__module__)
         original(*args, **kwargs)
-
-    def _note_exception(self) -> None:
-        self._has_failed |= is_failure(sys.exception())
 
     def _end_all(self) -> None:
         """End the blocks, innermost first, except those of other threads that are still running."""

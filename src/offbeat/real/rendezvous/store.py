@@ -20,7 +20,6 @@ from collections.abc import Callable, Generator
 from datetime import timedelta
 from typing import Any
 
-import torch
 from torch.distributed import PrefixStore, Store, TCPStore
 from torch.distributed.rendezvous import rendezvous
 
@@ -69,8 +68,7 @@ def _shared_tcp_store(host: str, port: int, listener: int) -> TCPStore:
         master_listen_fd=listener,
     )
     try:
-        # Before torch 2.8, libuv refuses a descriptor, and prints an error.
-        return start(use_libuv=torch.__version__ >= "2.8")
+        return start()
     except RuntimeError:  # Some builds of torch have no libuv.
         return start(use_libuv=False)
 
@@ -153,12 +151,7 @@ def claim(store: Store, name: str, start: int, value: bytes) -> list[bytes]:
 
 def set_once(store: Any, key: str, value: bytes) -> bytes:
     """Set a key unless it is set already, and return its value."""
-    stored = store.compare_set(key, "", value)
-    # The store of torch 2.6 runs without libuv, where `compare_set` wakes no waiting client. Set
-    # the key again to wake them.
-    if torch.__version__ < "2.7" and stored == value:
-        store.set(key, value)
-    return stored
+    return store.compare_set(key, "", value)
 
 
 def follow(store: Store, name: str, start: int, key: str) -> list[bytes]:

@@ -243,10 +243,7 @@ def from_process_group(timeout: float) -> Rank | None:
     if size == 1:
         return None
     with waiting_for(rank, "the ranks of the job"):
-        store = default_store()
-        # A clone leaves the process group's timeout unchanged; torch 2.6 has none.
-        if clone := getattr(store, "clone", None):
-            store = clone()
+        store = default_store().clone()  # This leaves the process group's timeout unchanged.
         store.set_timeout(timedelta(seconds=timeout))
         return Rank(rank=rank, size=size, store=store_for_attempt(store, rank, size, timeout))
 

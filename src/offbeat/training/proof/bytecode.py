@@ -130,7 +130,7 @@ def _steps(code: CodeType) -> Iterator[Step]:
                 yield step._replace(kind="local")  # It passes the cell to a nested function.
             else:
                 yield step
-        if name == "LOAD_METHOD" or (name == "LOAD_ATTR" and "NULL" in instruction.argrepr):
+        if name == "LOAD_ATTR" and "NULL" in instruction.argrepr:
             yield Step("method")
 
 
@@ -141,8 +141,6 @@ def _parts(instruction: dis.Instruction, place: str) -> list[Step]:
         pairs = zip(kinds, instruction.argval, strict=True)
         return [Step(kind, name, place, 1 if kind == "variable" else -1) for kind, name in pairs]
     effect = dis.stack_effect(instruction.opcode, instruction.arg)
-    if kinds == ["call"]:  # Python 3.11 counts the arguments in PRECALL.
-        effect = -1 - instruction.argval
     return [Step(kind, instruction.argval, place, effect) for kind in kinds]
 
 
@@ -211,9 +209,6 @@ def _read(steps: list[Step]) -> tuple[Read, int]:
     read = Read(steps[0].kind, steps[0].argument, (), Use.HELD, steps[0].place)
     end = 1
     match steps:
-        case [("global", "super", *_), ("call", 0, *_), ("attribute", *_), *_]:  # Python 3.11
-            read = read._replace(source="super", name="__class__")
-            end = 2
         case [
             ("global", "super", *_),
             ("global" | "variable", class_name, *_),

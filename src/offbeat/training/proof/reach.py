@@ -248,7 +248,7 @@ class Reach:
             self._attributes.setdefault(step.argument, step.place)
         for read in summary.reads:
             if read.source == "super":
-                self._follow(self._super(read, code, function, cells), read)
+                self._follow(self._super(read, function, cells), read)
             elif read.source == "global":
                 self._follow(self._global(function, read.name), read)
             else:
@@ -281,13 +281,13 @@ class Reach:
         return contents()[0]
 
     def _super(
-        self, read: Read, code: CodeType, function: FunctionType, cells: Mapping[str, CellType]
+        self, read: Read, function: FunctionType, cells: Mapping[str, CellType]
     ) -> object:
         class_name, _, variable = read.name.partition(", ")
         kind: Any = self._variable(cells, class_name)
         if kind is _UNKNOWN:
             kind = self._global(function, class_name)
-        receiver = self._variable(cells, variable or next(iter(code.co_varnames), ""))
+        receiver = self._variable(cells, variable)
         if not (isinstance(kind, type) and isinstance(receiver, kind)):
             raise Unproved("`super` of another object", read.place)
         return super(kind, receiver)

@@ -88,13 +88,12 @@ class Backends:
     def close(self, *, succeeded: bool) -> None:
         """Release the backends. If `succeeded`, this is a collective; otherwise it never waits."""
         if succeeded:
-            synchronize(self._device)  # Without `shutdown`, torch 2.6 aborts pending operations.
+            synchronize(self._device)  # No operation may be pending when a backend ends.
         for side, group in reversed([*self._backends]):
             # After a failure, abort in another thread. NCCL's shutdown and abort wait for the other
             # ranks, and destroying a Gloo backend waits for operations that may never finish.
             if self._unfinished or not (succeeded or self._is_gloo(side)):
-                threading.Thread(
-                    target=_abort, args=(self._backends.pop((side, group)),), daemon=True
+                threading.Thread(target=self._backends.pop((side, group)).abort, daemon=True
                 ).start()
             else:
                 getattr(self._backends.pop((side, group)), "shutdown", lambda: None)()
@@ -166,7 +165,3 @@ class Backends:
         except RuntimeError as error:
             reason = " ".join(str(error).split())
             raise RunError(f"{self._label} failed while {doing}: {reason}") from error
-
-
-def _abort(backend: Any) -> None:
-    getattr(backend, "abort", lambda: None)()  # Gloo has no `abort` in torch 2.6.
