@@ -23,7 +23,7 @@ def readable(default: str | griffe.Expr, package: griffe.Module) -> str | griffe
         try:
             value = package.modules_collection[default.canonical_path].value
             return repr(ast.literal_eval(str(value)))
-        except (AttributeError, KeyError, ValueError, griffe.AliasResolutionError):
+        except AttributeError, KeyError, ValueError, griffe.AliasResolutionError:
             pass  # The constant is computed, or belongs to another library.
     return default
 

@@ -122,7 +122,7 @@ def _kill_rank(rank: int) -> bool:
         try:
             settings = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
             started = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         # Skip the rank's children, which inherit its environment.
         if f"RANK={rank}".encode() in settings and b"offbeat" in started:

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -31,7 +31,6 @@ from offbeat.problems import Supervised
 from offbeat.system.cores import available_cores
 from offbeat.tensors.batch_norm import MAX_ESTIMATION_SAMPLES
 
-T = TypeVar("T")
 BATCH_SIZE = 32
 MAX_EVALUATION, MAX_OVER_LIMIT = 0.75, 1.3
 SETTINGS: dict[str, Any] = {
@@ -61,7 +60,7 @@ def network() -> nn.Module:
     return nn.Sequential(*block(1, 16), *block(16, 32), *head)
 
 
-def timed(clock: Callable[[], float], function: Callable[[], T]) -> tuple[T, float]:
+def timed[T](clock: Callable[[], float], function: Callable[[], T]) -> tuple[T, float]:
     began = clock()
     return function(), clock() - began
 

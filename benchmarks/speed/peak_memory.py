@@ -65,7 +65,7 @@ def proportional_size(pid: int) -> float:
     try:
         rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
         return int(rollup.split("Pss:")[1].split()[0]) * 1024 / 1e6
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0
 
 

@@ -218,7 +218,7 @@ def test_attributes_that_built_in_classes_set_get_no_note(tmp_path):
     for cls in (each for each in found if isinstance(each, type) and is_dataclass(each)):
         try:
             value = type("Mine", (cls,), {})(**arguments.get(cls, {}))
-        except (TypeError, ValueError):  # It is abstract, or needs arguments.
+        except TypeError, ValueError:  # It is abstract, or needs arguments.
             assert cls not in arguments
             continue
         assert notes_of(value) == []

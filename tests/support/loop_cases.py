@@ -47,7 +47,7 @@ def _run(out, cases):
     for case in cases:
         try:
             case(rank)
-        except (Exception, pytest.fail.Exception):
+        except Exception, pytest.fail.Exception:
             print(f"{case.__name__} failed:\n{traceback.format_exc()}", flush=True)
             failures += 1
         dist.barrier()

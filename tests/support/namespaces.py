@@ -264,7 +264,7 @@ def _stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat from the third on, or [] if the process is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 

@@ -17,7 +17,6 @@ from offbeat.problems import Digits
 from offbeat.schedule import Cosine
 from offbeat.training.experiment_setup import ExperimentSetup
 from tests.support.experiments import NEVER
-from tests.support.versions import needs_muon
 
 
 def grouped(named_parameters, kind=AdamW):
@@ -40,7 +39,7 @@ def listed(named_parameters):
     [
         (grouped, 0),
         (partial(grouped, kind=LAMB), 0),
-        pytest.param(muon, 0, marks=needs_muon),
+        (muon, 0),
         (listed, 3),
     ],
 )

@@ -176,7 +176,7 @@ def unix_socket(place: Place) -> Generator[Step]:
                 try:
                     peer.connect(address)
                     break
-                except (FileNotFoundError, ConnectionRefusedError):
+                except FileNotFoundError, ConnectionRefusedError:
                     time.sleep(0.01)
 
         def ask() -> None:

@@ -34,7 +34,7 @@ def draw_raster(axes: Axes, chart: Chart, panel: Panel, high: float) -> Any:
     for band, top, bottom in zip(bands, edges, edges[1:], strict=False):
         place: Any = {"extent": (left, right, bottom, top), "aspect": "auto"}
         image = axes.imshow(band, colors, vmin=1e-9, vmax=high, interpolation="nearest", **place)
-        axes.axhline(top, color=GREY, linewidth=0.4)
+        axes.axhline(int(top), color=GREY, linewidth=0.4)
     axes.set_ylim(edges[-1], 0)
     axes.set_yticks(edges[1:] - heights / 2, [escape_label(s.label) for s in panel.series])
     if chart.panels.index(panel) % 2:  # Long labels leave no room for two columns of them.

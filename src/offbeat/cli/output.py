@@ -98,7 +98,7 @@ def summary_lines(run: Run) -> list[tuple[str, str]]:
             seconds = f"virtual seconds at {gradient_text(run.description)}"
         steps = "1 step" if last.steps == 1 else f"{last.steps:,} steps"
         lines.append(("after", f"{run.seconds:.3f} {seconds}, {last.samples:,} samples, {steps}"))
-    if len(run.staleness) and has_staleness(run.description.family, run.staleness.max()):
+    if len(run.staleness) and has_staleness(run.description.family, int(run.staleness.max())):
         staleness = f"mean {run.staleness.mean():.2f}, max {run.staleness.max()} optimizer steps"
         lines.append(("staleness", staleness))
     if run.metrics:

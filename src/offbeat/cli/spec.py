@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from ..core.method import Method
 from ..experiments.parsing.assignments import create_from_settings
@@ -13,10 +13,8 @@ from ..util.labels import label
 from ..util.userfile import import_references
 from .errors import usage_errors
 
-T = TypeVar("T")
 
-
-def build_from_spec(given: Any, base: type[T]) -> T:
+def build_from_spec[T](given: Any, base: type[T]) -> T:
     """Build the subclass of `base` that an argument, or an entry of a config file, describes.
 
     Raises:

@@ -6,15 +6,15 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from ..util.numeric import without_tensor
 
 # Fields of these types accept text, but hold a number after construction. The config parser sees
 # the types that are accepted, and the type checker lets code use the fields as numbers.
 if TYPE_CHECKING:
-    Quantity: TypeAlias = float | Any
-    Count: TypeAlias = int | Any
+    type Quantity = float | Any
+    type Count = int | Any
 else:
     Quantity = float | str
     Count = int | float | str

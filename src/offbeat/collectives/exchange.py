@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from ..core.node import Node
 from ..core.suspensions import Group
 from .algorithm import Tag
-
-M = TypeVar("M")
 
 
 def send_weighted(node: Node, message: object, weights: Mapping[int, float]) -> None:
@@ -22,7 +19,7 @@ def send_weighted(node: Node, message: object, weights: Mapping[int, float]) -> 
         node.send(rank, copies[scale])
 
 
-async def exchange(node: Node, own: M, group: Group, tag: Tag | None = None) -> list[M]:
+async def exchange[M](node: Node, own: M, group: Group, tag: Tag | None = None) -> list[M]:
     """All-gather `own` and return the messages of all members in group order.
 
     If `tag` is given, only messages with that tag are received.
@@ -30,7 +27,7 @@ async def exchange(node: Node, own: M, group: Group, tag: Tag | None = None) -> 
     return await exchange_each(node, [own] * len(group), group, tag)
 
 
-async def exchange_each(
+async def exchange_each[M](
     node: Node, outgoing: Sequence[M], group: Group, tag: Tag | None = None
 ) -> list[M]:
     """Like `exchange`, but with a separate message for each member, including this node.

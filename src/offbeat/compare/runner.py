@@ -12,7 +12,7 @@ from ..experiments.description import learning_rate
 from ..experiments.experiment import Experiment
 from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
-from ..grid.tasks import Result, Task
+from ..grid.tasks import Task
 from ..migrations.grids import MARGIN_RACE_KEY
 from ..results.ranking.results import Comparison, Entry, Trial, common_seconds
 from ..results.rows.build_provenance import with_record
@@ -240,7 +240,7 @@ class ComparisonRunner:
         return [score_rate([next(trials) for _ in seeds]) for seeds in seeds_of]
 
 
-def _collect_results(
+def _collect_results[Result](
     tasks: Sequence[Task[Result]],
     results: Iterable[tuple[Task[Result], Result]],
     by_method: Mapping[str, list[Result]],

@@ -19,12 +19,10 @@ import struct
 import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias, TypeVar, dataclass_transform, get_type_hints
+from typing import Any, Protocol, dataclass_transform, get_type_hints
 
 import torch
 from torch import Tensor
-
-T = TypeVar("T")
 
 MAX_DIMENSIONS = 4
 DTYPES: tuple[torch.dtype, ...] = (
@@ -56,7 +54,7 @@ ATTACHMENT = "_attachment"
 SHARED_SIZE = "shared size"  # Checkpoints store this name, which no field can have.
 """The attribute that marks a result of `Node.freeze` in a simulation. It holds the timed bytes."""
 
-Buffer: TypeAlias = bytearray | memoryview
+type Buffer = bytearray | memoryview
 """A writable buffer, because a receiver may modify the tensors that view it."""
 
 
@@ -107,7 +105,7 @@ class Codec:
             total += message.__dict__[name].nbytes
         return total
 
-    def copy(self, message: T, clone: Callable[[Tensor], Tensor] = Tensor.clone) -> T:
+    def copy[T](self, message: T, clone: Callable[[Tensor], Tensor] = Tensor.clone) -> T:
         """Return a copy of the message that later changes to its tensors do not affect.
 
         Raises:
@@ -121,7 +119,7 @@ class Codec:
             values[name] = clone(values[name])
         return duplicate  # pyright: ignore[reportReturnType]
 
-    def to(self, message: T, device: torch.device) -> T:
+    def to[T](self, message: T, device: torch.device) -> T:
         """Return the message with its tensors on `device`, without a copy if they already are."""
         if all(message.__dict__[name].device == device for name in self.tensors):
             return message
@@ -215,7 +213,7 @@ _BY_KIND: dict[int, Codec] = {}
 
 
 @dataclass_transform(frozen_default=True)
-def message(cls: type[T]) -> type[T]:
+def message[T](cls: type[T]) -> type[T]:
     """Class decorator that declares a message type for `Node.send` and `Node.recv`.
 
     The class becomes a frozen dataclass. Its fields must be `Tensor` (at most 4 dimensions), `int`,

@@ -11,7 +11,7 @@ import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import torch
 from torch import Tensor
@@ -24,8 +24,6 @@ from .method_settings import check_settings
 from .node import Node
 from .suspensions import Suspension
 
-S = TypeVar("S")
-
 
 class Holder(Protocol):
     """The view of a node that `Method.model` receives: a node, or a snapshot of one."""
@@ -36,7 +34,7 @@ class Holder(Protocol):
     def is_server(self) -> bool: ...
     @property
     def parameters(self) -> Tensor: ...
-    def state(self, state_type: type[S]) -> S: ...
+    def state[S](self, state_type: type[S]) -> S: ...
 
 
 class ModelLost(Exception):

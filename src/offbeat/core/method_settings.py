@@ -60,7 +60,7 @@ def _is_number(value: Any) -> bool:
     """Return whether a value is a real number, or an array or tensor that holds one."""
     try:
         return isinstance(value, Real) or isinstance(value.item(), Real)
-    except (AttributeError, RuntimeError, ValueError):
+    except AttributeError, RuntimeError, ValueError:
         return False
 
 

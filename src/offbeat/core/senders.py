@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass
-from typing import TypeVar
 
 from torch import Tensor
 
 from .messages import codec_of
-
-M = TypeVar("M")
 
 NO_WORKER = -1
 """The worker of a step that several workers or none caused."""
@@ -38,7 +35,7 @@ class Senders:
         """Return senders that give the next step no worker, however many messages are dropped."""
         return cls(count=sys.maxsize)
 
-    def add(self, received: tuple[int, M]) -> tuple[int, M]:
+    def add[M](self, received: tuple[int, M]) -> tuple[int, M]:
         """Count a result of `recv` or `poll`, and return it."""
         sender, message = received
         values = vars(message)

@@ -9,16 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
 
 from ..tensors.parameters import Dense, PiecewiseVector, SparseVector, Values
 from .senders import Senders
-
-M = TypeVar("M")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
 Group = range | tuple[int, ...]
 """A collective's ranks, in ring order. The group of all workers is a range, which hashes fast."""
@@ -40,7 +36,7 @@ class PeerLost(Exception):
         self.peer = peer
 
 
-class Suspension(Generic[R]):
+class Suspension[R]:
     """A request that a role awaits. The scheduler later resumes the role with its result."""
 
     __slots__ = ()
@@ -166,7 +162,7 @@ def _share_storage(x: Tensor, y: Tensor) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class Receive(Suspension[tuple[int, M]]):
+class Receive[M](Suspension[tuple[int, M]]):
     """The request that `Node.recv` returns. Its result is `(sender, message)`."""
 
     message_type: type[M]
@@ -214,7 +210,7 @@ class Meet(Suspension[Tensor]):
         return f"all_reduce(group of {len(self.group)})"
 
 
-class Started(Protocol[R_co]):
+class Started[R_co](Protocol):
     """A task returned by `Node.start`. Await it for the coroutine's result."""
 
     def __await__(self) -> Generator[Any, Any, R_co]: ...

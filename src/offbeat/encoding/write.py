@@ -246,7 +246,7 @@ class _Encoder:
         form = {"dtype": kind, "shape": list(array.shape)}
         try:
             stored = torch.from_numpy(array)
-        except (TypeError, ValueError):  # Strings, dates or a non-native byte order.
+        except TypeError, ValueError:  # Strings, dates or a non-native byte order.
             stored = None
         if stored is None or stored.dtype not in NATIVE_DTYPES:
             stored = _byte_tensor(array.tobytes())

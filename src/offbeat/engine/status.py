@@ -6,14 +6,12 @@ import copy
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from ..core.node import Node
-
-S = TypeVar("S")
 
 
 class _SharedTensors(TorchFunctionMode):
@@ -43,7 +41,7 @@ class Snapshot:
         parameters = node.parameters.to("cpu", copy=clone)
         return cls(node.rank, node.is_server, parameters, states)
 
-    def state(self, state_type: type[S]) -> S:
+    def state[S](self, state_type: type[S]) -> S:
         if state_type not in self.states:
             self.states[state_type] = state_type()
         return self.states[state_type]

@@ -5,15 +5,13 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from ..migrations.text import earlier_encoding
 from ..problems import CSV, CharacterText
 from ..textio.text import DataError, read_text
 from .config_diff import settings
 from .experiment import Experiment
-
-T = TypeVar("T")
 
 
 def with_saved_encoding(experiment: Experiment, saved: Mapping[str, Any]) -> Experiment:
@@ -38,7 +36,7 @@ def with_saved_encoding(experiment: Experiment, saved: Mapping[str, Any]) -> Exp
     return replace(experiment, problem=with_encoding(problem, encoding))
 
 
-def with_encoding(problem: T, encoding: str | None) -> T:
+def with_encoding[T](problem: T, encoding: str | None) -> T:
     """Return a copy of a `CSV` or `CharacterText` with this encoding, and other values as is."""
     if not isinstance(problem, CSV | CharacterText):
         return problem

@@ -27,7 +27,7 @@ from .backends import Backend, Ray, Submit, count_jobs, local_pool, run_here
 from .early_stopping import EarlyStopping
 from .job_memory import JobMemory
 from .storage import drop_partial
-from .tasks import Batch, Result, Task, TrialTask
+from .tasks import Batch, Task, TrialTask
 
 
 @dataclass(frozen=True)
@@ -99,11 +99,11 @@ class Executor:
             for parent in self._cell_parents:
                 drop_partial(parent)
 
-    def run(self, tasks: Sequence[Task[Result]]) -> Iterator[tuple[Task[Result], Result]]:
+    def run[Result](self, tasks: Sequence[Task[Result]]) -> Iterator[tuple[Task[Result], Result]]:
         """Yield each task with its result, in any order."""
         return self._with_progress(self._run(tasks))
 
-    def run_trials(
+    def run_trials[Result](
         self, tasks: Sequence[TrialTask[Result]]
     ) -> Iterator[tuple[Task[Result], Result]]:
         """Like `run`, but with early stopping if it is enabled."""

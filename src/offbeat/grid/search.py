@@ -13,7 +13,7 @@ import statistics
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from numbers import Integral, Real
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 FIRST_TUNING_SEED = 1000
 """The offset of tuning seeds. Reusing them for the reported runs would bias the result."""
@@ -244,10 +244,7 @@ class Search:
             quietly(study.tell, trial, float(self.scores[-1][1]))
 
 
-S = TypeVar("S", bound=Search)
-
-
-def run_searches(
+def run_searches[S: Search](
     searches: Sequence[S], score: Callable[[list[tuple[S, Values]]], Sequence[Score]]
 ) -> None:
     """Advance all searches together, so that the trials of a round can run in parallel."""

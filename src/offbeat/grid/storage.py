@@ -81,7 +81,7 @@ def read_result(folder: Path) -> Any:
     """Return what `write_result` wrote, or None if it is missing or is not JSON."""
     try:
         return json.loads((folder / RESULT_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

@@ -137,7 +137,7 @@ class _States(MutableMapping[Tensor, Any]):
         return any(key in optimizer.state for optimizer in self._optimizers)
 
     def get(self, key: Tensor, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
 
 def _parameters(optimizer: Optimizer) -> list[Tensor]:

@@ -5,16 +5,13 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from ..util.arguments import quoted
 from ..util.labels import optimizer_class
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def shareable(factory: Callable[P, R]) -> Callable[P, R]:
+def shareable[**P, R](factory: Callable[P, R]) -> Callable[P, R]:
     """Declare that simulated all-reduce workers may share one optimizer from this factory.
 
     Every call must return an equal optimizer, to which you keep no reference. The workers of

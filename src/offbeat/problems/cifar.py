@@ -117,7 +117,7 @@ class CIFARImages(Images):
         data = super().data()
         return replace(data, augment=crop_and_flip) if self.augment else data
 
-    def files(self) -> "CIFARFiles":
+    def files(self) -> CIFARFiles:
         return CIFARFiles(
             published=self.published,
             data_dir=self.data_dir,

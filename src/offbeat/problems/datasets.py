@@ -196,7 +196,7 @@ def private_copy(source: Any) -> Any:
         return source
     try:
         source = copy.copy(source)
-    except (RecursionError, TypeError):  # Its `__getattr__` or `__reduce__` rules out copies.
+    except RecursionError, TypeError:  # Its `__getattr__` or `__reduce__` rules out copies.
         return source
     attributes: dict[str, Any] = getattr(source, "__dict__", {})
     for name, value in attributes.items():

@@ -1,7 +1,5 @@
 """Deterministic, stratified hold-out splits."""
 
-from typing import TypeVar
-
 import numpy as np
 import torch
 from torch import Tensor
@@ -9,10 +7,8 @@ from torch import Tensor
 from offbeat.problems.samples import Samples
 from offbeat.util.devices import require_cpu_as_default
 
-S = TypeVar("S", bound=Samples)
 
-
-def hold_out(split: S, fraction: float, *, shuffle: bool = False) -> tuple[S, S]:
+def hold_out[S: Samples](split: S, fraction: float, *, shuffle: bool = False) -> tuple[S, S]:
     """Divide `split` into (kept, held out), the same way every time.
 
     Samples are ordered by class, and by position within a class, and round(fraction * N) evenly

@@ -81,7 +81,7 @@ class Images(Classification):
         return replace(data, test=data.test.take(torch.arange(self.test_limit)))
 
     @abstractmethod
-    def files(self) -> "ImageFiles":
+    def files(self) -> ImageFiles:
         """Return the reader of the files. Problems with equal readers share their data."""
 
 

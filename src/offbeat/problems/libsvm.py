@@ -71,7 +71,7 @@ DATASETS: dict[Name, LIBSVMSet] = {
 }
 
 
-def _names(problem: "LIBSVM") -> list[str]:
+def _names(problem: LIBSVM) -> list[str]:
     """With a file of the user's, the name is only a label."""
     return list(DATASETS) if problem.train is None else [problem.name]
 
@@ -177,7 +177,7 @@ class LIBSVM(Problem):
     def _folders(self) -> list[Path]:
         return search_folders("libsvm", self.data_dir, _SUBFOLDERS)
 
-    def _source(self) -> "_Source":
+    def _source(self) -> _Source:
         return _Source(
             name=self.name if self.train is None else None,
             data_dir=self.data_dir,

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice, pairwise
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -32,7 +32,6 @@ from offbeat.problems.batch import (
 from offbeat.problems.problem import Problem
 from offbeat.problems.samples import Samples
 
-T = TypeVar("T")
 CHECKED_BATCHES = 3
 """The number of batches that `batch_dependence` tests."""
 
@@ -82,7 +81,7 @@ def _denominator(logits: torch.Size, targets: Tensor, options: Mapping[str, Any]
 
 
 @dataclass(frozen=True)
-class BatchMean(Generic[T]):
+class BatchMean[T]:
     """The loss or metrics of one batch.
 
     Args:
@@ -95,7 +94,7 @@ class BatchMean(Generic[T]):
     count: float
 
 
-def batch_mean(
+def batch_mean[T](
     function: Callable[[Any, Any], T],
     outputs: Any,
     targets: Any,
@@ -204,7 +203,7 @@ def batch_dependence(
         cuts = sorted({0, size // 8, size // 2, size} - ({1} if size > 3 else set[int]()))
         try:
             parts = combine(mean_of(batch, dim, *span) for span in pairwise(cuts))
-        except (RuntimeError, ValueError, IndexError, AssertionError):
+        except RuntimeError, ValueError, IndexError, AssertionError:
             return None  # The model or the loss needs larger batches.
         whole = combine([mean_of(batch, dim, 0, size)])
         value = whole.get(name, 0.0)

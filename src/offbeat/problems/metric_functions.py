@@ -85,7 +85,7 @@ class MetricFunctions:
             return values
         try:
             outputs, targets = join(self._parts, self._reference())
-        except (RuntimeError, TypeError, ValueError):
+        except RuntimeError, TypeError, ValueError:
             return values
         for name, function in self.functions.items():
             # It may need the size of a batch. Any other error recurs on the single batches.

@@ -140,7 +140,7 @@ class IDXImages(Images):
     def model(self) -> nn.Module:
         return image_network(self.network, (1, self.size, self.size), self.classes, self.width)
 
-    def files(self) -> "IDXFiles":
+    def files(self) -> IDXFiles:
         return IDXFiles(
             published=self.published,
             data_dir=self.data_dir,

@@ -63,7 +63,7 @@ def pack(changes: Changes, paths: Mapping[int, str], *, in_memory: bool = False)
     for (path, key), value in changes.items():
         try:
             packed.append((path, packer.pack(key), packer.pack(value)))
-        except (_Unavailable, RecursionError):
+        except _Unavailable, RecursionError:
             packed.append((path, str(key or ""), (_UNSTORABLE, type(value).__name__)))
     return packed
 

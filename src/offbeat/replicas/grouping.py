@@ -129,7 +129,7 @@ def hashable(value: Any) -> Hashable:
         hash(value)
         if isinstance(value, Problem):  # From Python 3.13 on, a tensor field makes this raise.
             bool(value == copy.copy(value))
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         if is_dataclass(value):
             items = [getattr(value, field.name) for field in fields(value)]
             return type(value), identities(value), hashable(items)

@@ -321,7 +321,7 @@ def _can_store(dtype: torch.dtype) -> bool:
     """Return whether the installed release of safetensors has this dtype."""
     try:
         save({"probe": torch.empty(1, dtype=dtype)})
-    except (KeyError, SafetensorError):
+    except KeyError, SafetensorError:
         return False
     return True
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, ParamSpec, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict
 
 import torch
 
@@ -20,9 +20,6 @@ from ..problems.tasks.user_data import DataVersion
 from ..schedule import Schedule
 from ..util.call_syntax import require_keywords
 from .gradient_time import DEFAULT_SECONDS, dismiss_gradient_time
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class SharedSettings(TypedDict, total=False):
@@ -66,7 +63,7 @@ def reject_guesses(caller: str, given: Mapping[str, Any]) -> None:
         require_keywords(caller, guesses, (), f"; pass {right}")
 
 
-def explain_guesses(function: Callable[P, T]) -> Callable[P, T]:
+def explain_guesses[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Apply `reject_guesses` to the calls of a function with a fixed signature."""
 
     @functools.wraps(function)
@@ -127,7 +124,7 @@ def experiment_of_call(caller: str, method: Any, problem: Any, **settings: Any) 
     return build_experiment(caller, method=method, problem=problem, **settings)
 
 
-def keep_settings_of_experiment(function: Callable[P, T]) -> Callable[P, T]:
+def keep_settings_of_experiment[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """In a call with an `Experiment`, pass None for each setting that the caller leaves out.
 
     The function's own defaults, such as `seed=0`, then do not replace those of the experiment.

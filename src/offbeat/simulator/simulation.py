@@ -14,7 +14,7 @@ import gc
 from array import array
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, Protocol, Self
 from weakref import WeakKeyDictionary
 
 from torch import Tensor
@@ -71,8 +71,7 @@ LARGE_BYTES = 64 << 20
 _UNFREED_BYTES = WeakKeyDictionary["Simulation", int]()
 """The size of the models of each simulation that has not been freed yet."""
 
-T = TypeVar("T")
-Series: TypeAlias = "Rows | list[Metrics] | array[float]"
+type Series = Rows | list[Metrics] | array[float]
 
 
 class Inputs(Protocol):
@@ -483,7 +482,7 @@ class Simulation(Executor):
         self.scheduler.mark_side_effect()
         return self.clock.now / SECOND
 
-    def read(self, source: Callable[..., T], *arguments: Any) -> T:
+    def read[T](self, source: Callable[..., T], *arguments: Any) -> T:
         """Pass a role a value from outside its node. A resumed run replays the value."""
         self.scheduler.mark_side_effect()
         return source(*arguments) if self.inputs is None else self.inputs.read(source, *arguments)

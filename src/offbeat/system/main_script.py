@@ -44,7 +44,7 @@ def _has_guard(file: str) -> bool:
     try:
         with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):
             tree = ast.parse(source.read())
-    except (OSError, SyntaxError, ValueError):  # It is compiled, or is being edited.
+    except OSError, SyntaxError, ValueError:  # It is compiled, or is being edited.
         return False
     constants = (node for node in ast.walk(tree) if isinstance(node, ast.Constant))
     return any(isinstance(node.value, str) and node.value == "__main__" for node in constants)

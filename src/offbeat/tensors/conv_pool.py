@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -30,8 +30,6 @@ MAX_ELEMENTS = 1 << 24
 """The limit on one image and on the weights. The kernels use 32-bit offsets."""
 MAX_WEIGHTS_PER_WINDOW = 1 << 12
 """The limit on weights per pooling window in a batch. Above it, rearranging weights dominates."""
-
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
 
 def conv_relu_pool(
@@ -57,7 +55,7 @@ def conv_relu_pool(
     return _unfused(x, weight, bias, pads, groups) if y is None else y
 
 
-def fuse_sequentials(model: ModuleT) -> ModuleT:
+def fuse_sequentials[ModuleT: nn.Module](model: ModuleT) -> ModuleT:
     """Make every `nn.Sequential` in `model` use `conv_relu_pool` where it can, and return `model`.
 
     Layers with hooks run separately, as before.

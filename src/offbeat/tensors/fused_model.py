@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -26,10 +26,8 @@ from .conv_pool import (
 )
 from .pending_conv import Call, Usage, pending_convolution
 
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
-
-def fuse_conv(model: ModuleT) -> ModuleT:
+def fuse_conv[ModuleT: nn.Module](model: ModuleT) -> ModuleT:
     """Make `model` use `conv_relu_pool` where it can, and return `model`.
 
     This applies to a Conv2d followed by ReLU and 2x2 max pooling, in either order, as layers or as

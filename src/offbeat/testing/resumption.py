@@ -6,7 +6,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from ..cluster import Cluster, Exponential, Fault
 from ..core.method import Method
@@ -18,9 +18,6 @@ from ..simulator.checkpoints.history import History
 from ..simulator.simulation import Simulation
 from ..training.checkpoint import Checkpoint
 from .experiments import fingerprint, small_experiment
-
-S = TypeVar("S", bound=Simulation)
-R = TypeVar("R")
 
 
 def check_resume(method: Method, *, workers: int = 4) -> None:
@@ -61,7 +58,7 @@ def is_same_run(run: Run, other: Run) -> bool:
     )
 
 
-def run_with_resumptions(
+def run_with_resumptions[S: Simulation, R](
     make: Callable[[], S], run: Callable[[S, Callable[[Simulation], None]], R], every: float
 ) -> tuple[R, list[tuple[int, int]]]:
     """Run a simulation, and replace it with a new one from disk after each checkpoint.

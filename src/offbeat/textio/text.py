@@ -49,7 +49,7 @@ def check_encoding(encoding: str | None) -> None:
     """Raise ValueError unless `encoding` is None or the name of a text encoding."""
     try:
         "".encode("utf-8" if encoding is None else encoding)
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         raise ValueError(
             f"encoding is {quoted(encoding)}; pass the name of a text encoding, such as cp1252"
         ) from None

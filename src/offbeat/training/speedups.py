@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -29,7 +29,6 @@ from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
 from .trial import Trial
 from .validation import Behavior
 
-T = TypeVar("T")
 _ANSWERS = WeakKeyDictionary[Problem, dict[Hashable, Any]]()
 """The results of trials in this process, so that the cells of a sweep do not repeat them."""
 
@@ -85,7 +84,7 @@ class Speedups:
         with suppress(TypeError, RuntimeError):
             self._answers = _ANSWERS.setdefault(experiment.problem, {})
 
-    def _once(self, question: Hashable, answer: Callable[[], T]) -> T:
+    def _once[T](self, question: Hashable, answer: Callable[[], T]) -> T:
         """Compute an answer on one thread, unless this process has it for the same problem."""
         key, device = (self._key, question), self._experiment.device
         if key not in self._answers:

@@ -57,7 +57,7 @@ def _libraries() -> tuple[Library, ...]:
         fallbacks.fallback(fallthrough_kernel, _DISPATCH_KEY)
         for operator, position in _sampling_operators():
             aten.impl(operator, partial(_sample, keys, operator, position), _DISPATCH_KEY)
-    except (AttributeError, RuntimeError, TypeError):  # Unsupported PyTorch, or key in use.
+    except AttributeError, RuntimeError, TypeError:  # Unsupported PyTorch, or key in use.
         return ()
     return fallbacks, aten
 

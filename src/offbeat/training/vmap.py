@@ -58,7 +58,7 @@ def programs_of(problem: Hashable, seed: int) -> Programs:
     """Return the shared, mutable cache of traced programs for a problem and a model seed."""
     try:
         return _programs_of(problem, seed)
-    except (TypeError, RuntimeError):  # It cannot be hashed, or has tensors that `==` rejects.
+    except TypeError, RuntimeError:  # It cannot be hashed, or has tensors that `==` rejects.
         return Programs()
 
 

@@ -41,7 +41,7 @@ def call_to_config(text: str) -> dict[str, Any]:
     settings = _STRING_OR_BARE_VALUE.sub(lambda m: _as_literal(m[1]) if m[1] else m[0], settings)
     try:
         spec = _to_config(ast.parse(f"{dotted}{bracket}{settings}", mode="eval").body)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         raise ValueError(
             f"cannot parse {text!r:.200}; expected Name or Name(setting=value)"
         ) from None
@@ -54,7 +54,7 @@ def _as_literal(value: str) -> str:
     try:
         with warnings.catch_warnings(action="ignore"):  # Python warns of text such as 5in.
             ast.literal_eval(value)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return repr(value) if value else ""  # A trailing comma is followed by no value.
     return value
 

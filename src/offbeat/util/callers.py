@@ -12,9 +12,7 @@ import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
-T = TypeVar("T")
 OWN_OPTIMIZERS = ContextVar("own_optimizers", default=False)
 """Whether the optimizers that are being created are a method's, as opposed to the script's."""
 OWN_COLLECTIVES = ContextVar("own_collectives", default=False)
@@ -22,7 +20,7 @@ OWN_COLLECTIVES = ContextVar("own_collectives", default=False)
 
 
 @contextmanager
-def set_context_var(variable: ContextVar[T], value: T = True) -> Generator[None]:
+def set_context_var[T](variable: ContextVar[T], value: T = True) -> Generator[None]:
     """Set a context variable for the duration of the block."""
     token = variable.set(value)
     try:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import fields
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 NAMES = (
@@ -51,7 +51,6 @@ _NAMED_TEXT = re.compile(
 """Text under a name in a `repr`, a call, a mapping or a URL's query. It may lack quotes."""
 _OPTION = re.compile(r"(?P<start>(?:--set=)?-{0,2}(?P<name>[\w.+-]+)=)(?P<value>.*)", re.DOTALL)
 
-T = TypeVar("T")
 _Change = Callable[[str, str], str]
 """Returns what replaces a credential, given its name and its text."""
 
@@ -151,7 +150,7 @@ def credentials_in(data: Any) -> list[tuple[str, str]]:
     return found
 
 
-def restore_credentials(data: T, stored: Any = None) -> T:
+def restore_credentials[T](data: T, stored: Any = None) -> T:
     """Replace each placeholder by the environment variable with its name in upper case.
 
     Args:

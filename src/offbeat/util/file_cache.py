@@ -7,9 +7,8 @@ import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-T = TypeVar("T")
 PathName = str | os.PathLike[str]
 LF, CRLF = b"\n", b"\r\n"
 _TABLES = (".csv", ".tsv", ".json", ".jsonl", ".yaml", ".yml", ".toml", ".ini", ".cfg")
@@ -42,14 +41,14 @@ def hash_file_stats(paths: Iterable[PathName | None]) -> int:
     return result
 
 
-class _Result(NamedTuple, Generic[T]):
+class _Result[T](NamedTuple):
     """A cached value, and the `hash_file_stats` of the files that it was read from."""
 
     files_hash: int
     value: T
 
 
-class FileCache(Generic[T]):
+class FileCache[T]:
     """A function whose recent results are reused while the files that it reads are unchanged."""
 
     def __init__(
@@ -73,7 +72,7 @@ class FileCache(Generic[T]):
         return slot[0].value if slot else self(*arguments)
 
 
-def file_cache(
+def file_cache[T](
     paths: Callable[..., Iterable[PathName | None]], maxsize: int = 2
 ) -> Callable[[Callable[..., T]], FileCache[T]]:
     """Like `lru_cache`; `paths` maps the arguments to the files and directories that are read."""

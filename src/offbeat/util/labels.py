@@ -91,7 +91,7 @@ def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
     try:
         default = field.default if factory is dataclasses.MISSING else factory()
         return bool(value == default)
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         return False  # Comparing arrays gives no single truth value.
 
 

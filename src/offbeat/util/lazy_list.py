@@ -1,12 +1,9 @@
 """A sequence whose items are created on first use."""
 
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class LazyList(Generic[T]):
+class LazyList[T]:
     """Calls `make(index)` at most once for each index in `range(length)`."""
 
     def __init__(self, length: int, make: Callable[[int], T]) -> None:

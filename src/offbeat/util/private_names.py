@@ -60,7 +60,7 @@ class PrivateName:
         """Return whether the installed library has this attribute, without needing an instance."""
         try:
             owner = pkgutil.resolve_name(self.owner)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return False
         if hasattr(owner, self.name) or not inspect.isclass(owner):
             return hasattr(owner, self.name)

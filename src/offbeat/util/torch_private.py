@@ -97,7 +97,7 @@ def _find(path: str, fallback: Any = ...) -> Any:
 
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return unsupported if fallback is ... else fallback
 
 

@@ -28,7 +28,6 @@ from offbeat.tensors.parameters import Layout
 from offbeat.testing import simulated, small_experiment
 from offbeat.util.labels import label
 from tests.support.theory import close
-from tests.support.versions import needs_muon
 
 ADAM = partial(torch.optim.Adam, lr=0.01)
 
@@ -146,7 +145,6 @@ def test_plan_predicts_the_traffic_of_desloc_sparta_and_sparseloco_for_a_large_m
     assert [sent / dense for sent in others] == pytest.approx(expected, rel=0.02)
 
 
-@needs_muon
 def test_muloco_runs_from_the_command_line():
     parser = experiment_parser("offbeat")
     options = ["--method", "DiLoCo(local_steps=2, compressor=E3M0, error_feedback=true)"]
@@ -156,7 +154,6 @@ def test_muloco_runs_from_the_command_line():
     assert metrics[-1].loss < 0.8 * metrics[0].loss
 
 
-@needs_muon
 def test_muon_takes_only_the_hidden_matrices():
     model = CharacterTransformer(symbols=5, length=4, width=32, layers=1)
     muon, _ = muon_adamw(model.named_parameters()).optimizers
@@ -168,7 +165,6 @@ def test_muon_takes_only_the_hidden_matrices():
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-@needs_muon
 def test_float32_muon_agrees_with_pytorch_to_the_precision_of_bfloat16(nesterov):
     changes = []
     for make in (muon_adamw, float32_muon_adamw):

@@ -41,7 +41,7 @@ class Served:
         assert known.wait(PATIENCE)
         return found[0]
 
-    def serve_in_thread(self, until) -> "Guest":
+    def serve_in_thread(self, until) -> Guest:
         return Guest(self.reactor, until)
 
 

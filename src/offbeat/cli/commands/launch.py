@@ -338,7 +338,7 @@ def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
     except ChildFailedError as error:
         say(_describe_failure(error))
         return 1
-    except (SignalException, KeyboardInterrupt):
+    except SignalException, KeyboardInterrupt:
         say(INTERRUPTED_MESSAGE)
         return 128 + signal.SIGINT
     except (ValueError, AssertionError) as error:

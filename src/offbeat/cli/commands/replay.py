@@ -27,7 +27,7 @@ def replay(options: Sequence[str]) -> int:
         require_finished(directory)
     try:
         mode = json.loads((directory / "run.json").read_text(encoding="utf-8"))["mode"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         raise UsageError(f"{directory / 'run.json'} is corrupt: the run mode is missing") from None
     if mode in ("loop", "predicted"):  # These modes record a user's script, without its model.
         raise UsageError(NO_MODEL_MESSAGE.format(directory))

@@ -208,7 +208,7 @@ def _address_towards(name: str) -> str:
     """Return the local IP address that routes to a machine."""
     try:
         return address_towards(name.rpartition("@")[2])  # ssh also accepts `user@machine`.
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         # The name may be an alias that only the --rsh command can resolve.
         raise UsageError(
             f"cannot resolve machine {name}: pass --join HOST:PORT with an address at which the "

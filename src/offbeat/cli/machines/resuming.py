@@ -186,7 +186,7 @@ def _samples_exhausted(checkpoint: Checkpoint, experiment: Experiment) -> bool:
         states = (read_state(checkpoint.node(rank)) for rank in surviving_workers)
         # `requests` counts the gradients that a worker has asked for.
         return all(state.requests >= experiment.quota for state in states)
-    except (CheckpointError, CaptureError, EncodingError):
+    except CheckpointError, CaptureError, EncodingError:
         return False  # The error is reported when the checkpoint is resumed.
 
 

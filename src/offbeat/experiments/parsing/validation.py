@@ -340,7 +340,7 @@ def _parse_text(value: Any, name: str, *, scalars: bool = False) -> Any:
             return yaml12.load(value)
         except yaml12.RejectedDocument as error:
             raise SettingError(f"--{name}: {error.problem}") from error
-        except (yaml.YAMLError, ValueError):
+        except yaml.YAMLError, ValueError:
             pass  # The caller rejects it, unless it may be a string.
     return value
 

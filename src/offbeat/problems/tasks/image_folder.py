@@ -113,7 +113,7 @@ class ImageFolder(UserData, Classification):
     def input_paths(self) -> list[str]:
         return [self.path]
 
-    def _datasets(self) -> "list[_LabeledImages]":
+    def _datasets(self) -> list[_LabeledImages]:
         return _scan(self.path, self.size, self.splits, self._version)
 
 
@@ -135,7 +135,7 @@ def _decoding_errors() -> tuple[type[Exception], ...]:
     return OSError, ValueError, SyntaxError, Image.DecompressionBombError
 
 
-def read_image(path: str, size: int, inspection: "_Inspection | None" = None) -> Tensor:
+def read_image(path: str, size: int, inspection: _Inspection | None = None) -> Tensor:
     """Return the upright, resized center square of an image file as uint8 (3, size, size)."""
     from PIL import Image, ImageOps
 
@@ -161,7 +161,7 @@ class _LabeledImages:
     """
 
     def __init__(
-        self, root: Path, size: int, inspection: "_Inspection", classes: list[str] | None = None
+        self, root: Path, size: int, inspection: _Inspection, classes: list[str] | None = None
     ) -> None:
         listed = {folder.name: sorted(image_files(folder)) for folder in folders(root)}
         by_class = {name: files for name, files in listed.items() if files}

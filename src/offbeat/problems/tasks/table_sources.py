@@ -5,7 +5,7 @@ import os
 import pickle
 import re
 import sys
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from offbeat.textio.text import read_text
 
 # A path or a DataFrame, but a string after construction. Command lines can give only a path.
 if TYPE_CHECKING:
-    Source: TypeAlias = str | Any
+    type Source = str | Any
 else:
     Source = str
 

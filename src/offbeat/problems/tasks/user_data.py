@@ -9,7 +9,8 @@ import copy
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
-from offbeat.problems.holdout import S, hold_out
+from offbeat.problems.holdout import hold_out
+from offbeat.problems.samples import Samples
 from offbeat.util.fields import DERIVED, Default
 
 DataVersion = Literal[1, 2, 3, 4]
@@ -40,5 +41,5 @@ class UserData:
         vars(old).update(_version=version)
         return old
 
-    def _hold_out(self, split: S, fraction: float) -> tuple[S, S]:
+    def _hold_out[S: Samples](self, split: S, fraction: float) -> tuple[S, S]:
         return hold_out(split, fraction, shuffle=self._version > 1)

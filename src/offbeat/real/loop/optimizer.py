@@ -11,7 +11,7 @@ import contextlib
 import functools
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, cast
 
 import torch
 from torch import nn
@@ -53,8 +53,6 @@ from .worker.layout import split_into_workers, with_worker_size, worker_rendezvo
 
 if TYPE_CHECKING:
     from .balancing.balancer import Balancer
-
-Loader = TypeVar("Loader", bound=DataLoader[Any])
 
 
 class DistributedOptimizer(Optimizer):
@@ -282,7 +280,7 @@ class DistributedOptimizer(Optimizer):
         self._trainer.require_training("share()")
         return Shared(items, self._sharing)
 
-    def balance(
+    def balance[Loader: DataLoader[Any]](
         self,
         loader: Loader,
         *,

@@ -159,7 +159,7 @@ class Acceptor:
             return
         try:
             sock, address = listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         except OSError as error:
             # Possibly out of file descriptors. Retry at the next tick instead of spinning.
@@ -228,9 +228,9 @@ class Acceptor:
                 pending.sock.sendall(header(Kind.TAKEN, self._host, 0))
                 raise FrameError(f"process {frame.source} is already connected")
             pending.sock.sendall(header(Kind.WELCOME, self._host, PROOF_BYTES) + welcome)
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return
-        except (EOFError, ssl.SSLEOFError):
+        except EOFError, ssl.SSLEOFError:
             # Port scanners and health checks disconnect early, as do clients that probe for TLS.
             if not pending.challenged:
                 with contextlib.suppress(OSError):

@@ -68,7 +68,7 @@ class Ingress:
         """Total bytes received. Equals `written` if the connection is closed."""
         try:
             return _tcp_info(self._sock, _BYTES_RECEIVED)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return self.written
 
     def may_continue(self, left: int) -> bool:
@@ -141,5 +141,5 @@ def _max_buffer_bytes() -> int:
     """Return the kernel's cap on the receive buffer size, in bytes."""
     try:
         return int(Path("/proc/sys/net/core/rmem_max").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

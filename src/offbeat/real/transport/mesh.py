@@ -279,7 +279,7 @@ class Mesh:
             return
         except (FrameError, MemoryError) as error:
             self._drop_for_violation(peer, error)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self.lose(peer, graceful=False)
 
     def _drop_for_violation(self, peer: Peer, error: Exception) -> None:

@@ -14,7 +14,6 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 from torch import Tensor
 
@@ -31,7 +30,7 @@ from .stream import Stream
 from .wire.framing import FrameError, FrameReader, Kind, receive_into
 from .wire.streams import has_unread
 
-Part: TypeAlias = "bytes | bytearray | memoryview | Tensor"
+type Part = bytes | bytearray | memoryview | Tensor
 READ_AHEAD_BYTES = 1 << 14
 """Bytes to read ahead while waiting for a frame header."""
 PAYLOAD_OVERHEAD = 1 << 20
@@ -70,12 +69,12 @@ class Peer:
         stream: Stream,
         *,
         reactor: Reactor,
-        on_frames: Callable[["Peer"], None],
+        on_frames: Callable[[Peer], None],
         pool: Pool,
         limit: int,
         is_low_traffic: bool,
         ingress: LinkScheduler,
-        on_release: Callable[["Peer", bool], None],
+        on_release: Callable[[Peer, bool], None],
     ) -> None:
         self.host, self.stream, self._pool = host, stream, pool
         self.has_left = False
@@ -125,9 +124,9 @@ class Peer:
             raise BlockingIOError
         try:
             frame = self._reader.step(self.stream.sock)
-        except (BlockingIOError, FrameError):
+        except BlockingIOError, FrameError:
             raise
-        except (EOFError, OSError):
+        except EOFError, OSError:
             # Deliver the frames that the peer left in the queue before reporting the failure.
             if (parts := self.queues.take()) is not None:
                 return parts

@@ -388,6 +388,6 @@ class Transport:
             raise RuntimeError(f"{name}() cannot be called from a callback: it would deadlock")
 
 
-def _close_in_child(mesh: "weakref.ref[Mesh]") -> None:
+def _close_in_child(mesh: weakref.ref[Mesh]) -> None:
     if (live_mesh := mesh()) is not None:
         live_mesh.close_descriptors()

@@ -455,7 +455,9 @@ class ResultsTable:
 
         def is_stale(run: Run) -> bool:
             staleness = run.staleness
-            return len(staleness) > 0 and has_staleness(run.description.family, staleness.max())
+            return len(staleness) > 0 and has_staleness(
+                run.description.family, int(staleness.max())
+            )
 
         def has_samples(run: Run) -> bool:
             return not run.description.is_script

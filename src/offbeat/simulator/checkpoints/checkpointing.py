@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import cache
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from ...encoding import EncodingError, check_types
 from ...engine.clock import SECOND
@@ -58,7 +58,6 @@ from . import state
 from .history import History
 from .rounds import Recorder, custom_loop_error
 
-R = TypeVar("R")
 INTERVAL = 180.0
 """Seconds between optional checkpoints."""
 MAX_OVERHEAD_FRACTION = 0.05
@@ -326,7 +325,7 @@ class Checkpointing:
 """Prints each message once per process, since every cell of a grid would repeat it."""
 
 
-def with_checkpoints(
+def with_checkpoints[R](
     simulate: Callable[[Callable[[Simulation], None] | None], R], directory: Path | None
 ) -> R:
     """Call `simulate(drive)` with optional checkpoints. Start over if resuming from one fails."""

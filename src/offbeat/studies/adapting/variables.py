@@ -120,7 +120,7 @@ def _parse_value(name: str, value: Any, default: Any) -> Any:
         return value
     try:
         number = float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = math.nan
     if not math.isfinite(number):
         raise StudyError(f"{name} is {value!r:.200}; it must be a number, such as {default}")

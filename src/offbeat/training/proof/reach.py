@@ -280,9 +280,7 @@ class Reach:
             self.watch.add(contents)
         return contents()[0]
 
-    def _super(
-        self, read: Read, function: FunctionType, cells: Mapping[str, CellType]
-    ) -> object:
+    def _super(self, read: Read, function: FunctionType, cells: Mapping[str, CellType]) -> object:
         class_name, _, variable = read.name.partition(", ")
         kind: Any = self._variable(cells, class_name)
         if kind is _UNKNOWN:

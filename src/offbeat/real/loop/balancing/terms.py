@@ -98,7 +98,7 @@ def read_terms(losses: Iterable[Tensor], batch_size: int) -> list[Term]:
     """Return the terms of scalar losses, without penalties. This may wait for the device."""
     try:
         return [term for loss in losses for term in _terms_of(loss, batch_size)]
-    except (RuntimeError, AttributeError):  # A saved tensor, or a private name, is not available.
+    except RuntimeError, AttributeError:  # A saved tensor, or a private name, is not available.
         return [Term("", kind=Kind.UNKNOWN)]
 
 

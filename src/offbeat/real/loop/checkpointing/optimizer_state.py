@@ -11,7 +11,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -25,8 +25,6 @@ from ..model.dtensors import state_like
 from ..model.inner_optimizer import local_state
 from ..protocol.channel import Channel
 from ..protocol.transfer import CHECKPOINT_TAG, receive_values, send_values
-
-T = TypeVar("T")
 
 
 @message
@@ -121,7 +119,7 @@ class StateService:
             send_checkpoint(self._channel, [rank], lambda: states)
 
 
-def send_checkpoint(channel: Channel, ranks: list[int], read: Callable[[], T]) -> T:
+def send_checkpoint[T](channel: Channel, ranks: list[int], read: Callable[[], T]) -> T:
     """Send the result of `read` to `ranks`, which call `receive_checkpoint`, and return it.
 
     If reading or sending raises ValueError, send its text instead, so that all ranks raise it.

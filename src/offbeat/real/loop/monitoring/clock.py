@@ -9,16 +9,14 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 
 from .counters import WAITING, counting_waits
 
-T = TypeVar("T")
 
-
-class BusyClock(Generic[T]):
+class BusyClock[T]:
     """A stopwatch with labeled laps that pauses during waits for other ranks. Runs until `close`.
 
     Kernels and NCCL calls are asynchronous. On an accelerator, the clock therefore records events

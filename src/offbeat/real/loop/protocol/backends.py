@@ -93,7 +93,8 @@ class Backends:
             # After a failure, abort in another thread. NCCL's shutdown and abort wait for the other
             # ranks, and destroying a Gloo backend waits for operations that may never finish.
             if self._unfinished or not (succeeded or self._is_gloo(side)):
-                threading.Thread(target=self._backends.pop((side, group)).abort, daemon=True
+                threading.Thread(
+                    target=self._backends.pop((side, group)).abort, daemon=True
                 ).start()
             else:
                 getattr(self._backends.pop((side, group)), "shutdown", lambda: None)()

@@ -11,7 +11,7 @@ import contextlib
 import functools
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 
 from ....core.suspensions import PeerLost
 from ....methods.elastic import supports_min_workers
@@ -19,9 +19,6 @@ from ....util.errors import RunError
 from ...host.host import Host
 from .control_messages import Joined, Left, Paused
 from .wait import Wait
-
-T = TypeVar("T")
-M = TypeVar("M")
 
 POLL_INTERVAL = 0.02
 """Seconds between checks of a condition that sends no notification."""
@@ -66,7 +63,7 @@ class Channel:
         for handle in self._handlers.get(type(message), ()):
             handle(rank, message)
 
-    def subscribe(
+    def subscribe[M](
         self, kind: type[M], handle: Callable[[int, M], None], *, queue: bool = False
     ) -> None:
         """Call `handle` with the sender and each unread or future message of this type.
@@ -119,7 +116,7 @@ class Channel:
         for rank in self.others:
             self.host.router.send_control(rank, message)
 
-    def wait(
+    def wait[T](
         self,
         find: Callable[[], T | None],
         what: str,
@@ -142,7 +139,9 @@ class Channel:
                 self.host.changed.wait(seconds if interval is None else interval)
             return found
 
-    def take(self, kind: type[M], rank: int, where: Callable[[M], bool] | None = None) -> M | None:
+    def take[M](
+        self, kind: type[M], rank: int, where: Callable[[M], bool] | None = None
+    ) -> M | None:
         """Remove and return a rank's oldest unread message of this type that satisfies `where`."""
         for message in self.unread.get(rank, ()):
             if isinstance(message, kind) and (where is None or where(message)):
@@ -150,7 +149,7 @@ class Channel:
                 return message
         return None
 
-    def discard(self, kind: type[M], rank: int, where: Callable[[M], bool]) -> None:
+    def discard[M](self, kind: type[M], rank: int, where: Callable[[M], bool]) -> None:
         """Remove all of a rank's unread messages of this type that satisfy `where`."""
         with self.host.lock:
             while self.take(kind, rank, where) is not None:
@@ -176,7 +175,7 @@ class Channel:
                 f"{what}"
             )
 
-    def receive(
+    def receive[M](
         self,
         kind: type[M],
         rank: int,
@@ -209,7 +208,7 @@ class Channel:
 
         return self.wait(find, what)
 
-    def exchange(self, own: M, what: str) -> dict[int, M]:
+    def exchange[M](self, own: M, what: str) -> dict[int, M]:
         """Send a message to all other ranks, and return theirs of the same type, by rank.
 
         Raises:

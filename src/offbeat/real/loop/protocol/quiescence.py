@@ -98,7 +98,7 @@ class Quiescence:
         try:
             self.drain(what, needs_all=True, ballot=ballot)
             yield
-        except (RankGone, RankLeft):
+        except RankGone, RankLeft:
             # Ranks that have not noticed the missing rank would wait for this one.
             self._channel.send_to_others(Paused())
             raise

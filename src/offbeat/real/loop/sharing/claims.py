@@ -16,13 +16,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ....util.errors import RunError
 from .loading import Shards, checksum
 from .store import JobStore
-
-T = TypeVar("T")
 
 
 class Unclaimed(NamedTuple):
@@ -152,7 +150,7 @@ class ShardSearch:
         return None
 
 
-class Reserve(Generic[T]):
+class Reserve[T]:
     """Items that this rank has claimed but not used. It claims ahead if store requests are slow.
 
     Args:

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -27,7 +27,6 @@ from .job import SharingJob, require_shareable
 from .schedule import CannotShare, JobSchedule, current_settings, temporary_settings
 from .store import JobStore
 
-T = TypeVar("T")
 OBSERVED_STEPS = 8
 """The number of steps from which a loop's pattern of accumulation is inferred."""
 OPEN_LOOPS: list[SharedLoop[Any]] = []
@@ -45,7 +44,7 @@ class LoadFailure:
     error: Exception
 
 
-class SharedLoop(ABC, Generic[T]):
+class SharedLoop[T](ABC):
     """One pass over items, of which fast ranks take more.
 
     A `StepLoop` joins the job as it begins. A `BatchLoop` joins when an optimizer steps in it, so a
@@ -171,7 +170,7 @@ class SharedLoop(ABC, Generic[T]):
         """Record a call of `scheduler.step`, and return whether to execute it."""
 
 
-class LoopIterator(Iterator[T]):
+class LoopIterator[T](Iterator[T]):
     """A shared loop's iterator. Like a loader's, it has a length and continues after an error."""
 
     def __init__(self, items: Generator[T | LoadFailure], length: int) -> None:

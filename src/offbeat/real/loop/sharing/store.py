@@ -15,14 +15,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.distributed import PrefixStore
 
 from ....util.errors import RunError
 from ...rendezvous.rendezvous import Rendezvous
 
-T = TypeVar("T")
 NEAR, NEGLIGIBLE_FRACTION = 0.001, 0.01
 """Requests do not run ahead if a round trip is below `NEAR` seconds, or this fraction of a step."""
 ROUND_TRIPS_PER_REQUEST = 8
@@ -92,7 +91,7 @@ class JobStore:
         age = time.monotonic() - read_at
         return age > 2 * (ROUND_TRIPS_PER_REQUEST * self._round_trip + self._step_seconds)
 
-    def submit(self, task: Callable[[], T]) -> Future[T]:
+    def submit[T](self, task: Callable[[], T]) -> Future[T]:
         """Run a task after all earlier ones, in the background if `ahead`. Raise their errors."""
         if self.ahead:
             while self._pending and self._pending[0].done():

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from ....collectives.bucketed import LARGE_MODEL_BYTES, reduce_in_buckets
 from ....core.messages import ATTACHMENT
 from ....core.method import Method
-from ....core.node import M, Node, Runtime, Shard
+from ....core.node import Node, Runtime, Shard
 from ....core.suspensions import Gradient, Group, Meet, Receive
 from ....methods import AllReduceSGD
 from ....schedule import Constant
@@ -161,7 +161,7 @@ class LoopServer(LoopNode):
             optimizer.retune(settings_from_json(self.settings))
         return optimizer
 
-    def recv(
+    def recv[M](
         self,
         message_type: type[M],
         source: int | None = None,
@@ -170,14 +170,14 @@ class LoopServer(LoopNode):
     ) -> Receive[M]:
         return cast(Receive[M], self._receive(super().recv(message_type, source, tag, departures)))
 
-    async def _receive(self, request: Receive[M]) -> tuple[int, M]:
+    async def _receive[M](self, request: Receive[M]) -> tuple[int, M]:
         return self._follow_sender(await request)
 
-    def poll(self, message_type: type[M], source: int | None = None) -> tuple[int, M] | None:
+    def poll[M](self, message_type: type[M], source: int | None = None) -> tuple[int, M] | None:
         received = super().poll(message_type, source)
         return received and self._follow_sender(received)
 
-    def _follow_sender(self, received: tuple[int, M]) -> tuple[int, M]:
+    def _follow_sender[M](self, received: tuple[int, M]) -> tuple[int, M]:
         """Adopt the hyperparameters that are attached to a message, and return the message."""
         _, message = received
         settings: bytes = vars(message).pop(ATTACHMENT, self.settings)

@@ -156,7 +156,7 @@ def _read_error(lifeline: Any) -> str | None:
     """Return the error that a child sent on its lifeline when it had no other channel, if any."""
     try:
         return lifeline.recv_bytes().decode() if lifeline.poll() else None
-    except (EOFError, OSError):
+    except EOFError, OSError:
         return None
 
 

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -53,8 +53,6 @@ from .assignment import Assignment
 from .budget_tokens import LeasedTokens
 from .delay_injection import DelayInjector
 from .fault_injection import FaultInjector
-
-W = TypeVar("W")
 
 CONNECT_TIMEOUT = 60.0
 """Seconds for this process to connect to the coordinator."""
@@ -344,7 +342,7 @@ class Child:
         if type(message) in self._handlers:
             self._handlers[type(message)](message)
 
-    def _await_command(self, *kinds: type[W], timeout: float | None = None) -> W:
+    def _await_command[W](self, *kinds: type[W], timeout: float | None = None) -> W:
         """Return the next command. Exit if it is not one of `kinds`: the run has ended.
 
         Raises:

@@ -59,7 +59,7 @@ class Liveness:
         """Total bytes acknowledged. Equals `written` if the connection is closed."""
         try:
             return self.written - _unacknowledged(self._sock)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return self.written
 
     def measure(self, now: float) -> None:

@@ -18,7 +18,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, NamedTuple, Self, TypeAlias
+from typing import Any, NamedTuple, Self
 
 from ....system.linux import TCP_NOTSENT_LOWAT
 from ....util.errors import RunError
@@ -201,7 +201,7 @@ class Bundle:
             self._watched = wanted
 
 
-Connection: TypeAlias = socket.socket | Bundle
+type Connection = socket.socket | Bundle
 
 
 def sockets_of(connection: Connection) -> Sequence[socket.socket]:

@@ -100,7 +100,7 @@ class TLSSocket(ssl.SSLSocket):
                 while view.nbytes:
                     try:
                         sent = self.send(view[:BYTES_PER_SSL_WRITE])
-                    except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
+                    except ssl.SSLWantWriteError, ssl.SSLWantReadError:
                         if total:
                             return total
                         raise BlockingIOError from None
@@ -115,7 +115,7 @@ class TLSSocket(ssl.SSLSocket):
         with self._lock:
             try:
                 return super().recv_into(buffer, nbytes, flags)
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                 raise BlockingIOError from None
 
     def shutdown(self, how: int) -> None:
