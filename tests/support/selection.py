@@ -30,6 +30,7 @@ KNOWN_SKIPS = (
     r"mounting a small tmpfs is not permitted",
     r"this user may not lock memory",
     r"a processor that rounds once",
+    r"needs Python 3.15",
 )
 SLOW_MODULE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 

@@ -28,6 +28,7 @@ from ...util.torch_private import (
     has_gradient_hooks,
     has_module_hooks,
 )
+from ...util.used_imports import resolve_imports
 from . import known
 from .bytecode import Read, Unproved, Use, summarize
 from .watch import Watch
@@ -232,6 +233,7 @@ class Reach:
                 cells[code.co_varnames[0]] = CellType(receiver)
             else:
                 self._hold(receiver, place)
+            resolve_imports(function)
             self._visit_code(code, function, cells)
 
     def _visit_code(
