@@ -134,6 +134,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
     inspects = re.compile(r"co_name|f_locals|__code__|_getframe|currentframe|walk_stack|f_back")
     assert {name for name, text in sources.items() if inspects.search(text)} == {
         "util/callers.py",  # Matches modules, and finds the user's line.
+        "util/used_imports.py",  # Finds the modules that checksums must cover.
         "real/loop/collective_calls.py",  # Names a call in messages.
         "experiments/identity/digest.py",
         "experiments/identity/definitions.py",

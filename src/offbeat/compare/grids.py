@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from ..results.ranking.results import Tune
 from ..results.rows.settings import Candidate, Space, equal_grids
 from ..training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
+from ..util.signatures import signature_of
 from .storage.directory import GRID_VERSION, began_with, grid_version_of, saved_manifest
 from .tuning.search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
 
@@ -139,7 +139,7 @@ def _require_tunable(rows: Iterable[Candidate], rates: Sequence[float]) -> None:
         raise ValueError(f"rates are {', '.join(map(str, rates))}; learning rates must be positive")
     for optimizer in (optimizer_class(row.experiment.optimizer) for row in rows):
         try:
-            inspect.signature(optimizer).bind_partial(lr=1.0)
+            signature_of(optimizer).bind_partial(lr=1.0)
         except TypeError:
             raise ValueError(
                 "cannot tune the learning rate, since the optimizer has no argument lr; add one, "

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -17,6 +16,7 @@ from ..util.arguments import shortened
 from ..util.labels import label
 from ..util.numeric import refuse_text
 from ..util.plain_classes import rebuild
+from ..util.signatures import signature_of
 
 
 def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
@@ -88,7 +88,7 @@ def setting_names(parts: Mapping[str, Any]) -> Iterator[str]:
                 field.name: getattr(part, field.name, None) for field in dataclasses.fields(part)
             }
         elif name in ("optimizer", "factory") and callable(part):
-            inner = dict.fromkeys(inspect.signature(part).parameters)
+            inner = dict.fromkeys(signature_of(part).parameters)
         yield from (f"{name}.{setting}" for setting in (*inner, *setting_names(inner)))
 
 
@@ -96,6 +96,6 @@ def _require_arguments(function: functools.partial[Any], arguments: Mapping[str,
     """Raise ValueError if a class or function does not take one of these keyword arguments."""
     for name, value in arguments.items():
         try:
-            inspect.signature(function.func).bind_partial(**{name: value})
+            signature_of(function.func).bind_partial(**{name: value})
         except TypeError:
             raise ValueError(f"{label(function)} has no setting {name!r}") from None

@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping
 from functools import lru_cache
+from inspect import Parameter
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from offbeat.util.torch_private import tree_map
 
 from ..tensors.max_pool import SUITED_MODELS, PoolWithoutIndices
 from ..util.devices import is_out_of_memory
+from ..util.signatures import signature_of
 from ..util.torch_private import unwrap_compiled
 
 Batch = tuple[Any, Any]
@@ -73,22 +75,26 @@ def _forward(model: nn.Module, inputs: Any) -> Any:
     if isinstance(inputs, Tensor):
         return model(inputs)
     # Inspect the uncompiled model, because torch.compile hides the signature behind *args.
-    signature = _signature(type(unwrap_compiled(model)).forward)
-    names = [*signature.args[1:], *signature.kwonlyargs]
+    names, takes_several, takes_any_name = _parameters(type(unwrap_compiled(model)).forward)
     if type(inputs) in (tuple, list):
-        takes_several = signature.varargs or len(signature.args) > 2  # `args` includes self.
         return model(*inputs) if takes_several else model(inputs)
     if not isinstance(inputs, Mapping):
         return model(inputs)
-    if accepted := {key: inputs[key] for key in inputs if signature.varkw or key in names}:
+    if accepted := {key: inputs[key] for key in inputs if takes_any_name or key in names}:
         return model(**accepted)
     features = [inputs[key] for key in inputs if key not in TARGET_KEYS]
     return model(features[0] if len(features) == 1 and "batch" not in names else inputs)
 
 
 @lru_cache(maxsize=32)
-def _signature(forward: Callable[..., Any]) -> inspect.FullArgSpec:
-    return inspect.getfullargspec(inspect.unwrap(forward))
+def _parameters(forward: Callable[..., Any]) -> tuple[list[str], bool, bool]:
+    """Return the names after `self`, and whether it takes several inputs, and any keyword."""
+    parameters = signature_of(inspect.unwrap(forward)).parameters.values()
+    kinds = [parameter.kind for parameter in parameters]
+    positional = [p.name for p in parameters if p.kind < Parameter.VAR_POSITIONAL]
+    keywords = [p.name for p in parameters if p.kind is Parameter.KEYWORD_ONLY]
+    takes_several = Parameter.VAR_POSITIONAL in kinds or len(positional) > 2
+    return [*positional[1:], *keywords], takes_several, Parameter.VAR_KEYWORD in kinds
 
 
 def count_targets(outputs: Any, targets: Any) -> int | None:

@@ -4,7 +4,6 @@ Both depend only on seeds and sizes, so a worker sees the same batches in every 
 """
 
 import heapq
-import inspect
 import math
 import threading
 from abc import ABC, abstractmethod
@@ -22,6 +21,7 @@ from offbeat.util.arguments import require_at_least
 from offbeat.util.inherited_settings import InheritsSettings
 from offbeat.util.lazy_list import LazyList
 from offbeat.util.numeric import convert_numbers
+from offbeat.util.signatures import signature_of
 
 
 class Partition(InheritsSettings, ABC):
@@ -193,7 +193,7 @@ def group_numbers(ids: Any, samples: int) -> Tensor:
 
 def accepted_identifiers(partition: Partition) -> set[str]:
     """Return which of the parameters `indices` and `groups` a partition's `shards` accepts."""
-    return {"indices", "groups"} & inspect.signature(partition.shards).parameters.keys()
+    return {"indices", "groups"} & signature_of(partition.shards).parameters.keys()
 
 
 def shard(

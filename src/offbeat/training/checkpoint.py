@@ -11,7 +11,6 @@ A checkpoint is renamed into place once it is complete and synced. The latest tw
 
 from __future__ import annotations
 
-import inspect
 import json
 import math
 import zlib
@@ -53,6 +52,7 @@ from ..util.credentials import hide_credentials
 from ..util.earlier import keep_earlier
 from ..util.files import Content, crc32, write_directory
 from ..util.labels import optimizer_class
+from ..util.signatures import signature_of
 
 KEPT_CHECKPOINTS = 2
 """The number of checkpoints kept, so that there is a fallback if the latest is corrupt."""
@@ -169,7 +169,7 @@ def require_same(
     The message names the source of `saved` by its `kind`, such as "checkpoint", and its `path`.
     """
     # An omitted optimizer setting has its default value.
-    parameters = inspect.signature(optimizer_class(experiment.optimizer)).parameters
+    parameters = signature_of(optimizer_class(experiment.optimizer)).parameters
     defaults = {f"optimizer.{name}": to_config(p.default) for name, p in parameters.items()}
     previous = defaults | settings(hide_credentials(dict(saved)))
     current = defaults | settings(to_config(experiment))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -17,6 +16,7 @@ from ..schedule import SCHEDULER_ADVICE
 from ..tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from ..tensors.parameters import Layout
 from ..util.callers import OWN_OPTIMIZERS, set_context_var
+from ..util.signatures import signature_of
 
 Attributes = Mapping[str, Mapping[str, Any]]
 """By parameter name, the Python attributes that the model has set on it, such as `no_decay`."""
@@ -24,7 +24,7 @@ Attributes = Mapping[str, Mapping[str, Any]]
 
 def takes_names(factory: Callable[..., Any]) -> bool:
     """Return whether a factory takes (name, parameter) pairs instead of plain parameters."""
-    return next(iter(inspect.signature(factory).parameters), None) == "named_parameters"
+    return next(iter(signature_of(factory).parameters), None) == "named_parameters"
 
 
 # The variable keeps `launch` from treating the result as the script's optimizer.

@@ -6,7 +6,6 @@ It is replaced by `PLACEHOLDER`, and restored from the environment when an exper
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -15,6 +14,8 @@ from dataclasses import fields
 from functools import partial
 from typing import Any
 from urllib.parse import quote
+
+from .signatures import signature_of
 
 NAMES = (
     "token",
@@ -78,7 +79,7 @@ def hide_positional(function: Callable[..., Any], arguments: Sequence[Any]) -> t
     names: dict[int, str] = {}
     if any(isinstance(argument, str) for argument in arguments):
         with suppress(TypeError, ValueError):  # A built-in function may have no signature.
-            names = dict(enumerate(inspect.signature(function).bind_partial(*arguments).arguments))
+            names = dict(enumerate(signature_of(function).bind_partial(*arguments).arguments))
     return tuple(hide_named(names.get(k), argument) for k, argument in enumerate(arguments))
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import inspect
 import re
 from itertools import takewhile
 from typing import Any
 
 from .fields import OMIT_DEFAULT, is_built_in
+from .signatures import annotations_of
 
 
 class InheritsSettings:
@@ -35,7 +35,7 @@ class InheritsSettings:
         index = next(k for k, base in enumerate(bases) if issubclass(base, parent))
         bases.insert(index + (bases[index] is not parent), _with_defaults(parent, cls, written))
         cls.__bases__ = tuple(bases)
-        annotations = inspect.get_annotations(cls)
+        annotations = annotations_of(cls)
         if missing := [f.name for f in written if f.name in vars(cls).keys() - annotations.keys()]:
             cls.__annotations__ = annotations | dict.fromkeys(missing, Any)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
 import math
 import re
 from collections.abc import Mapping
@@ -15,6 +14,7 @@ import numpy as np
 from torch import Tensor
 
 from .fields import is_built_in
+from .signatures import signature_of
 
 _CONTAINERS = re.compile(r"(tuple|Sequence)\[|Mapping\[str|None|\W")
 _WORDS = re.compile(r"Literal\[.*?\]")
@@ -91,7 +91,7 @@ def refuse_text_arguments(function: functools.partial[Any], prefix: str) -> None
     """Raise ValueError for a bound argument such as "1e-2" or "False", unless it may be text."""
     for name, value in function.keywords.items():
         if isinstance(value, str) and _NUMBER_OR_SWITCH.fullmatch(value):
-            parameter = inspect.signature(function.func).parameters.get(name)
+            parameter = signature_of(function.func).parameters.get(name)
             if name == "lr" or isinstance(parameter and parameter.default, Real):
                 refuse_text(prefix + name, value, f"{value.capitalize()} without quotes")
 

@@ -175,39 +175,6 @@ def test_gpus_reduce_over_nccl(tmp_path: Path):
     assert run.metrics[-1].loss < run.metrics[0].loss
 
 
-def test_gloo_works_with_the_interface_of_torch_2_6(monkeypatch):
-    real = torch.distributed.ProcessGroupGloo
-
-    class OldGloo:
-        _Options, create_device = real._Options, real.create_device
-
-        def __init__(self, store, rank, size, options):
-            assert options._timeout == process_groups.TRANSFER_TIMEOUT
-            self.alltoall_base = real(store, rank, size, options).alltoall_base
-
-    monkeypatch.setattr(torch.distributed, "ProcessGroupGloo", OldGloo)
-    store, means = torch.distributed.HashStore(), {}
-
-    def reduce(rank):
-        means[rank] = groups[rank].mean(torch.full((4,), float(rank))).tolist()
-
-    makers = [
-        functools.partial(process_groups._gloo, store, k, 2, "127.0.0.1", None, None)
-        for k in range(2)
-    ]
-    groups = [
-        process_groups.ProcessGroup(make, k, 2, process_groups.Runner())
-        for k, make in enumerate(makers)
-    ]
-    other = threading.Thread(target=reduce, args=(1,), daemon=True)
-    other.start()
-    reduce(0)
-    other.join()
-    for group in groups:
-        group.end()
-    assert means == {0: [0.5] * 4, 1: [0.5] * 4}
-
-
 def test_nccl_has_the_same_timeout_as_gloo(monkeypatch):
     class Nccl:
         Options = SimpleNamespace

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
-
 import numpy as np
 from torch import Tensor, nn
 
 from ...problems import Problem, Supervised
 from ...util.credentials import is_credential
+from ...util.signatures import signature_of
 from .digest import Digester
 from .inputs import Inputs
 
@@ -26,9 +25,7 @@ def loss_settings(problem: Problem) -> Inputs:
     checksums: Inputs = {}
     for path, module in loss.named_modules() if isinstance(loss, nn.Module) else ():
         bases = type(module).__mro__
-        for name in sorted(
-            {n for cls in bases for n in inspect.signature(cls.__init__).parameters}
-        ):
+        for name in sorted({n for cls in bases for n in signature_of(cls.__init__).parameters}):
             value = getattr(module, name, module)
             if isinstance(value, _SETTING_TYPES) and not is_credential(name, value):
                 key = ".".join(filter(None, (type(loss).__name__, path, name)))

@@ -26,6 +26,7 @@ from ...textio import yaml12
 from ...util.call_syntax import did_you_mean
 from ...util.fields import is_built_in
 from ...util.numeric import Unrounded, integer_fields, nearest_whole
+from ...util.signatures import takes_any_keyword, without_alias
 from .classes import (
     FACTORY_BASES,
     REQUIRED,
@@ -82,6 +83,7 @@ def validate_setting(
     Raises:
         SettingError: If the value is invalid.
     """
+    hint = without_alias(hint)
     origin = get_origin(hint) or hint
     old = None if isinstance(old, Missing) else old
     if (default is None or hint is NoneType) and value in _NULL:
@@ -288,7 +290,7 @@ def _as_arguments(
             earlier = result[key] if isinstance(result.get(key), list) else []
             value = [*earlier, *(value if isinstance(value, list) else [value])]
         path = f"{name}.{key}".lstrip(".")
-        if key not in parameters and not (is_untyped and inspect.getfullargspec(factory).varkw):
+        if key not in parameters and not (is_untyped and takes_any_keyword(factory)):
             raise _unknown_setting(factory, list(parameters), path)
         hint, parameter_default = parameters.get(key, Parameter(Any))
         value = value.value if isinstance(value, Unrounded) else value  # From `_carry_over`.
@@ -348,7 +350,8 @@ def _parse_text(value: Any, name: str, *, scalars: bool = False) -> Any:
 def _union_members(hint: Any) -> list[Any]:
     """Return the types in a union, except `Tensor`, which is the last resort."""
     is_union = get_origin(hint) in (Union, UnionType)
-    return [member for member in get_args(hint) if member is not Tensor] if is_union else [hint]
+    members = map(without_alias, get_args(hint))
+    return [member for member in members if member is not Tensor] if is_union else [hint]
 
 
 def _type_error(value: Any, hint: Any, name: str) -> SettingError:

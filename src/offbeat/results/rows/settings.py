@@ -7,7 +7,6 @@ only the best value is reported.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -29,6 +28,7 @@ from ...util.credentials import hide_named
 from ...util.labels import label, optimizer_class
 from ...util.numeric import nearest_whole
 from ...util.plain_classes import rebuild
+from ...util.signatures import signature_of
 from .one_machine import ONE_MACHINE, alone, needs_several_workers
 
 Settings = tuple[tuple[str, Any], ...]
@@ -234,7 +234,7 @@ def has_setting(entry: Candidate, setting: str) -> bool:
         return setting in names and path not in ("factory", "factory.optimizer")
     if setting == BATCH_SIZE:
         return not entry.experiment.full_batch
-    arguments = inspect.signature(optimizer_class(entry.experiment.optimizer)).parameters
+    arguments = signature_of(optimizer_class(entry.experiment.optimizer)).parameters
     return owner == "optimizer" and path in arguments.keys() - {"lr", "params"}
 
 

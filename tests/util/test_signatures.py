@@ -1,0 +1,89 @@
+"""The user's annotations may be aliases, or name what is imported only for a type checker."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import pytest
+import torch
+from torch import nn
+
+import offbeat
+from offbeat.cli import main
+from offbeat.experiments.identity.reachable import Reachable
+from offbeat.methods import LocalSGD
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from torch import Tensor
+
+    from offbeat.problems import Supervised
+
+type Count = int
+SMALL = {"budget": offbeat.Budget(samples=64), "cluster": offbeat.Cluster(workers=2)}
+
+
+class Net(nn.Linear):
+    def forward(self, features: Tensor) -> Tensor:
+        return super().forward(features)
+
+
+class Optimizer(torch.optim.SGD):
+    def __init__(self, params: Iterable[Tensor], lr: float = 0.1):
+        super().__init__(params, lr)
+
+
+def optimizer(params: Iterable[Tensor], lr: float = 0.1):
+    return torch.optim.SGD(params, lr)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Decorated(LocalSGD):
+    count: Count | None = 2
+    weights: Tensor | None = None
+
+
+class Plain(LocalSGD):
+    local_steps = 2
+    weights: Tensor | None = None
+
+
+def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+    return nn.functional.cross_entropy(outputs, targets)
+
+
+def problem(width: int = 4, unused: Tensor | None = None) -> Supervised:
+    rows = torch.linspace(-1, 1, 32 * width).reshape(32, width)
+    data = [{"features": row, "labels": k % 2} for k, row in enumerate(rows)]
+    return offbeat.problems.Supervised(
+        model_factory=lambda: Net(width, 2), train=data, test=data, loss_function=loss, batch_size=4
+    )
+
+
+@pytest.mark.parametrize("factory", [optimizer, Optimizer])
+@pytest.mark.parametrize("method", [Decorated(local_steps=2), Plain()])
+def test_a_run_equals_that_of_the_built_in_classes(method, factory, tmp_path):
+    run = offbeat.simulate(method, problem(), optimizer=factory, directory=tmp_path, **SMALL)
+    expected = offbeat.simulate(LocalSGD(local_steps=2), problem(), optimizer=optimizer, **SMALL)
+    assert run.error is None
+    torch.testing.assert_close(run.vector, expected.vector)
+
+
+@pytest.mark.parametrize("factory", ["optimizer", "Optimizer"])
+def test_the_command_line_sets_their_arguments(factory, tmp_path):
+    line = f"""
+        simulate --method {__name__}.Decorated --method.count 3 --optimizer {__name__}.{factory}
+        --optimizer.lr 0.5 --problem {__name__}.problem --problem.width 5 --workers 2
+        --budget.samples 64
+    """
+    assert main([*line.split(), "--out", str(tmp_path)]) == 0
+    run = offbeat.load_run(tmp_path)
+    assert (run.experiment.method.count, run.experiment.optimizer.keywords) == (3, {"lr": 0.5})
+    assert len(run.vector) == 5 * 2 + 2
+
+
+def test_the_function_that_computes_annotations_is_not_the_users_code():
+    """It differs between processes, so workers would refuse the class."""
+    imported = Reachable(Decorated()).imported
+    assert f"{__name__}:Decorated" in imported
+    assert not [name for name in imported if "__annotate" in name]
