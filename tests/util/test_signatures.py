@@ -1,5 +1,7 @@
 """The user's annotations may be aliases, or name what is imported only for a type checker."""
 
+import io
+import pickle
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -11,6 +13,7 @@ import offbeat
 from offbeat.cli import main
 from offbeat.experiments.identity.reachable import Reachable
 from offbeat.methods import LocalSGD
+from offbeat.system.pickling import Pickler
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -87,3 +90,20 @@ def test_the_function_that_computes_annotations_is_not_the_users_code():
     imported = Reachable(Decorated()).imported
     assert f"{__name__}:Decorated" in imported
     assert not [name for name in imported if "__annotate" in name]
+
+
+def test_a_notebook_sends_its_definitions_to_workers():
+    exec("type Size = int", cell := {"__name__": "__main__"})
+    Size = cell["Size"]
+
+    @dataclass
+    class Settings:
+        weights: Tensor | None = None
+        size: Size | None = None
+
+    def double(x: Tensor) -> Tensor:
+        return 2 * x
+
+    Pickler(file := io.BytesIO()).dump((Settings, double))
+    settings, function = pickle.loads(file.getvalue())
+    assert (settings().weights, function(2)) == (None, 4)

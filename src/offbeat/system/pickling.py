@@ -17,15 +17,17 @@ import pickle
 import sys
 import types
 import weakref
+from annotationlib import ForwardRef
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from types import CodeType, FunctionType
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, TypeAliasType
 
 import cloudpickle
 import numpy as np
 import torch
 
+from ..util.signatures import annotations_of
 from .main_script import children_import_main, script_file
 from .shared_arrays import SharedArrays, has_descriptor, require_sendable, unmapped
 from .shared_files import Reduced
@@ -60,11 +62,18 @@ class Pickler(cloudpickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         """Choose between pickling by name and by value, and record definitions sent by value."""
+        kind = type(obj)
         if obj is dataclasses.MISSING:  # Compared by identity.
             return getattr, (dataclasses, "MISSING")
-        if type(obj) is CodeType:  # cloudpickle 3.1.3 drops the file name, which errors report.
+        if kind is CodeType:  # cloudpickle 3.1.3 drops the file name, which errors report.
             return _rebuild_code, (marshal.dumps(obj), _cell_of(obj))
-        if type(obj) is _LRU_CACHE_TYPE and obj.__module__ == "__main__":
+        if kind is ForwardRef:  # As the type of a field, it holds its class's namespace.
+            return str, (obj.__forward_arg__,)
+        if kind is TypeAliasType and obj.__module__ == "__main__":  # The child may lack it.
+            return str, (obj.__name__,)
+        if kind is FunctionType and obj.__annotate__:
+            obj.__annotations__ = annotations_of(obj)  # cloudpickle would evaluate undefined names.
+        if kind is _LRU_CACHE_TYPE and obj.__module__ == "__main__":
             if not self.imports_main:
                 return _rebuild_lru_cache, (obj.__wrapped__, obj.cache_parameters())
             self.main_names.append(obj.__qualname__)

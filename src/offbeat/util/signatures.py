@@ -20,8 +20,11 @@ def takes_any_keyword(function: Callable[..., Any]) -> bool:
 
 
 def annotations_of(owner: Any) -> dict[str, Any]:
-    """Return the annotations of a function or class, with a `ForwardRef` for an undefined name."""
-    return get_annotations(owner, format=Format.FORWARDREF)
+    """Return the annotations of a function or class, as strings if one cannot be evaluated."""
+    try:
+        return get_annotations(owner)
+    except NameError, AttributeError, TypeError:
+        return get_annotations(owner, format=Format.STRING)
 
 
 def without_alias(hint: Any) -> Any:
