@@ -106,7 +106,7 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
 def _tree_checksum(node: object) -> int:
     if isinstance(node, ast.JoinedStr):  # Python 3.12 puts empty strings into some f-strings.
         node = ["f", *(part for part in node.values if getattr(part, "value", None) != "")]
-    elif isinstance(node, ast.AST):  # Later versions of Python add fields, which stay empty.
+    elif isinstance(node, ast.AST):  # Later Pythons add fields, which are empty except `is_lazy`.
         fields = [[name, value] for name, value in ast.iter_fields(node) if value not in (None, [])]
-        node = [type(node).__name__, *fields]
+        node = [type(node).__name__, *(field for field in fields if field[0] != "is_lazy")]
     return crc(list(map(_tree_checksum, node)) if isinstance(node, list) else node)

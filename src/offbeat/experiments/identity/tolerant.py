@@ -39,6 +39,8 @@ DETAILS = " (details)"
 
 Release 0.17 has neither such names nor those of defaults. Only common names are compared.
 """
+_MISSING = type("_MISSING_TYPE", (), {"__module__": "dataclasses"})()
+"""`dataclasses.MISSING` as saved checksums cover it. Python 3.15 gives it another class."""
 
 
 class _Array(NamedTuple):
@@ -110,6 +112,8 @@ class _TolerantDigester(ModuleDigester):
         if type(value) is float and math.isfinite(value):
             self._found.append(value)
             value = 0.0
+        elif value is dataclasses.MISSING:
+            value = _MISSING
         elif type(value) is tuple:  # Whether equal tuples are one object depends on the compiler.
             value = list(value)
         elif type(value) is str or isinstance(value, PurePath):
