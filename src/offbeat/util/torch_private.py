@@ -27,7 +27,7 @@ from torch.overrides import TorchFunctionMode
 
 from .private_names import Library
 
-TORCH = Library("torch", "2.9 to 2.16")
+TORCH = Library("torch", "2.10 to 2.16")
 BatchNorm = _BatchNorm
 Convolution = _ConvNd
 Dropout = _DropoutNd

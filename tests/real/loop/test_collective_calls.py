@@ -20,7 +20,6 @@ def process_group():
     destroy_group()
 
 
-@pytest.mark.skipif(torch.__version__ < "2.10", reason="torch.compile needs PyTorch 2.10")
 @pytest.mark.filterwarnings("ignore:Dynamo does not know how to trace")
 def test_observe_collectives_reports_operation_and_line_and_restores_process_group():
     before, outer, inner = dict(vars(dist.ProcessGroup)), [], []
