@@ -107,3 +107,9 @@ def test_a_notebook_sends_its_definitions_to_workers():
     Pickler(file := io.BytesIO()).dump((Settings, double))
     settings, function = pickle.loads(file.getvalue())
     assert (settings().weights, function(2)) == (None, 4)
+
+
+def test_a_value_that_has_no_annotations_is_refused_as_a_method(capsys, tmp_path):
+    assert main(["simulate", "--method", "math.pi", "--out", str(tmp_path)]) != 0
+    assert "method" in (error := capsys.readouterr().err)
+    assert "annotations" not in error
