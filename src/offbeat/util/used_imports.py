@@ -18,7 +18,7 @@ def resolve_imports(function: FunctionType) -> list[str]:
     behind it, and change as the function runs. A module that is not installed stays a placeholder.
     """
     namespace, modules = function.__globals__, list[str]()
-    for name, *attributes in _dotted_names(function.__code__):
+    for name, *attributes in dotted_names(function.__code__):
         with suppress(ImportError):
             value = namespace.get(name)
             if _LAZY_IMPORT and type(value) is _LAZY_IMPORT:
@@ -36,7 +36,7 @@ def _may_be_users(module: ModuleType) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _dotted_names(code: CodeType) -> list[list[str]]:
+def dotted_names(code: CodeType) -> list[list[str]]:
     """Return each global that code or its nested code reads, with the attributes that follow it."""
     names: list[list[str]] = []
     current: list[str] = []
@@ -49,5 +49,5 @@ def _dotted_names(code: CodeType) -> list[list[str]]:
         elif instruction.opname != "EXTENDED_ARG":
             current = []
         if isinstance(instruction.argval, CodeType):
-            names += _dotted_names(instruction.argval)
+            names += dotted_names(instruction.argval)
     return names

@@ -15,8 +15,9 @@ import torch
 
 from ...system.pickling import is_sent_by_name
 from ...util.plain_classes import is_cache
+from ...util.used_imports import dotted_names
 from ...util.user_code import is_user_file
-from .digest import Digester, operations_of
+from .digest import Digester
 
 
 class Reachable(Digester):
@@ -105,12 +106,10 @@ def _module_attributes(
     code: CodeType, namespace: Mapping[str, Any]
 ) -> Iterator[tuple[ModuleType, str]]:
     """Yield each attribute that code reads from a global module, as in `package.module.name`."""
-    loaded: object = None
-    for operation, name in operations_of(code):
-        owner, loaded = loaded, None
-        is_attribute = operation == "LOAD_ATTR"
-        if operation in ("LOAD_GLOBAL", "LOAD_NAME"):
-            loaded = namespace.get(name)
-        elif is_attribute and isinstance(owner, ModuleType) and name in vars(owner):
-            loaded = vars(owner)[name]
+    for first, *attributes in dotted_names(code):
+        owner = namespace.get(first)
+        for name in attributes:
+            if not (isinstance(owner, ModuleType) and name in vars(owner)):
+                break
             yield owner, name
+            owner = vars(owner)[name]
