@@ -17,8 +17,9 @@ from offbeat.cli.commands import doctor
 from offbeat.compare.tuning.tasks import FinalRun
 from offbeat.grid.tasks import Outcome
 from offbeat.problems import DataError, DatasetSplit, Split, Supervised, datasets
+from offbeat.simulator import backend_plan
+from offbeat.simulator.backend_plan import choose_backend
 from offbeat.simulator.footprint import model_bytes
-from offbeat.training import gradient_backends
 from offbeat.training.experiment_setup import ExperimentSetup
 from offbeat.training.vmap import VmapEvaluator
 from tests.accelerators import stand_in
@@ -101,11 +102,12 @@ def test_another_default_device_is_refused_by_name():
 
 @pytest.mark.parametrize(("batch_size", "backend"), [(2, "vmap"), (16, "serial")])
 def test_auto_batches_only_gradients_that_fit_a_fixed_limit(batch_size, backend, monkeypatch):
-    monkeypatch.setattr(gradient_backends, "MAX_BATCHED_BYTES", 4000)
+    monkeypatch.setattr(backend_plan, "MAX_BATCHED_BYTES", 4000)
+    monkeypatch.delattr(torch.standin, "CUDAGraph")
     experiment = simulate(partial(nn.Linear, 8, 3)).experiment
     problem = replace(experiment.problem, train=Subset(PAIRS, [0] * 99), batch_size=batch_size)
     changes = {"problem": problem, "cluster": offbeat.Cluster(workers=4), "evaluator": "auto"}
-    assert ExperimentSetup(replace(experiment, **changes)).evaluator_name() == backend
+    assert choose_backend(ExperimentSetup(replace(experiment, **changes))).name == backend
 
 
 def test_running_out_of_memory_in_a_backend_names_it(monkeypatch):

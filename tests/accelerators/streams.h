@@ -1,7 +1,8 @@
 // The ordering rules of CUDA streams, for kernels that really run at once in the calling thread.
 //
-// 1. A copy between host and device waits for its stream (CUDA, "API synchronization behavior").
-//    Threads start on the same default stream (c10/cuda/CUDAStream.h).
+// 1. A copy between host and device waits for its stream, unless it is non-blocking and the host's
+//    memory is pinned (CUDA, "API synchronization behavior"). Threads start on the same default
+//    stream (c10/cuda/CUDAStream.h).
 // 2. A collective runs on its backend's stream, and `wait()` only makes the current stream wait for
 //    it (ProcessGroupNCCL.hpp). It ends once all ranks have arrived (NCCL, "Using multiple NCCL
 //    communicators concurrently").
@@ -23,7 +24,7 @@
 #include <vector>
 
 extern "C" {
-long synchronizations, violations;
+long synchronizations, violations, forbids_waits;
 long patience = 120; // Seconds after which a wait counts as a deadlock.
 }
 
@@ -113,6 +114,7 @@ void wait_event(long stream, const Clock &position) {
 
 void synchronize(Clock position) {
     Lock lock(state.mutex);
+    TORCH_CHECK(!forbids_waits, "called a synchronizing CUDA operation");
     synchronizations++;
     require(outwait(lock, position), "deadlock: a collective holds the stream");
     merge(state.finished, position);

@@ -22,7 +22,6 @@ from offbeat.training.gradient_backends import (
     PendingGradient,
     PoolEvaluator,
     SerialEvaluator,
-    choose_evaluator,
 )
 from offbeat.training.replay import replay_run
 from offbeat.training.vmap import VmapEvaluator
@@ -174,11 +173,7 @@ def test_sparse_gradients_match_in_processes_simulation_and_replay(tmp_path: Pat
     assert torch.equal(replayed.vector, run.vector)
 
 
-def test_vmap_is_never_chosen_for_sparse_gradients_and_rejects_them():
-    assert choose_evaluator(bag(), 2) == "serial"
-    assert choose_evaluator(bag(), 8) == "pool"
-    assert choose_evaluator(nn.Embedding(5, 2, sparse=True), 8) == "pool"
-    assert choose_evaluator(nn.Embedding(5, 2), 8) == "vmap"
+def test_vmap_rejects_sparse_gradients():
     with pytest.raises(ValueError, match="vmap cannot batch sparse gradients; use serial, pool"):
         offbeat.simulate(SGD(), PROBLEM, cluster=Cluster(workers=4), evaluator="vmap")
 

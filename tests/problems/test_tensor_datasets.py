@@ -15,6 +15,7 @@ from offbeat.api import simulate_experiment
 from offbeat.methods import AsyncSGD
 from offbeat.problems import DataError, DatasetSplit, Dirichlet, Split, Supervised, evaluate_model
 from offbeat.replicas import group_experiments
+from offbeat.simulator.backend_plan import choose_backend
 from offbeat.training.experiment_setup import ExperimentSetup
 
 X = torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
@@ -116,7 +117,7 @@ def experiment(data=PAIRS, model=linear, loss=F.cross_entropy, **settings):
 def test_only_the_reading_changes():
     indexed, read = experiment(), experiment(collate_fn=default_collate)
     assert type(indexed.problem.train) is DatasetSplit
-    assert ExperimentSetup(indexed).evaluator_name() == "vmap"
+    assert choose_backend(ExperimentSetup(indexed)).name == "vmap"
     other_rate = replace(indexed, optimizer=partial(torch.optim.SGD, lr=0.3))
     assert group_experiments([indexed, other_rate]) == [[0, 1]]
     same = {"evaluator": "serial", "partition": Dirichlet()}

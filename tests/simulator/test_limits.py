@@ -27,7 +27,7 @@ from offbeat.training.divergence import (
     divergence_error,
     require_finite,
 )
-from offbeat.training.gradient_backends import PendingGradient, choose_evaluator
+from offbeat.training.gradient_backends import PendingGradient
 from tests.support.experiments import NEVER
 
 
@@ -266,17 +266,6 @@ def test_huge_learning_rate_prints_one_error_and_saves_a_loadable_run(
     assert stored.error is not None
     assert stored.error in lines[0]
     assert len(stored.metrics) > 1
-
-
-def test_gradient_backend_is_chosen_by_layer_types_and_worker_count():
-    assert choose_evaluator(nn.GRU(4, 4), 8) == "pool"
-    assert choose_evaluator(nn.GRU(4, 4), 3) == "serial"
-    assert choose_evaluator(nn.EmbeddingBag(4, 4), 8) == "pool"
-    assert choose_evaluator(nn.Linear(4, 4), 8) == "vmap"
-    assert choose_evaluator(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)), 8) == "vmap"
-    assert choose_evaluator(nn.Sequential(nn.Conv1d(4, 4, 1), nn.BatchNorm1d(4)), 8) == "pool"
-    assert choose_evaluator(nn.Linear(4, 4), 8, draws=True) == "serial"
-    assert choose_evaluator(nn.MultiheadAttention(4, 2), 8) == "vmap"
 
 
 class Reading(nn.Module):

@@ -25,6 +25,7 @@ from offbeat.methods import (
 )
 from offbeat.problems import Split, Supervised
 from offbeat.simulator import simulation
+from offbeat.simulator.backend_plan import choose_backend
 from offbeat.tensors import vectors
 from offbeat.testing import fingerprint, small_experiment
 from offbeat.testing.resumption import check_resume
@@ -143,11 +144,11 @@ def test_a_large_model_resumes_from_spooled_checkpoints(treat_as_large, monkeypa
 
 def test_auto_evaluator_is_serial_for_a_very_large_model(monkeypatch):
     experiment = small_experiment(AsyncSGD(), problem=WIDE, evaluator="auto")
-    assert experiment_setup.ExperimentSetup(experiment).evaluator_name() == "pool"
-    monkeypatch.setattr("offbeat.training.speedups.MAX_POOL_MODEL_BYTES", 1 << 20)
-    assert experiment_setup.ExperimentSetup(experiment).evaluator_name() == "serial"
+    assert choose_backend(experiment_setup.ExperimentSetup(experiment)).name == "pool"
+    monkeypatch.setattr("offbeat.simulator.backend_plan.MAX_POOL_MODEL_BYTES", 1 << 20)
+    assert choose_backend(experiment_setup.ExperimentSetup(experiment)).name == "serial"
     assert (
-        experiment_setup.ExperimentSetup(replace(experiment, evaluator="pool")).evaluator_name()
+        choose_backend(experiment_setup.ExperimentSetup(replace(experiment, evaluator="pool"))).name
         == "pool"
     )
 

@@ -12,8 +12,9 @@ import offbeat
 from offbeat.methods import AllReduceSGD
 from offbeat.problems import Objective, Supervised
 from offbeat.replicas import group_experiments
+from offbeat.simulator import backend_plan
 from offbeat.testing import small_experiment
-from offbeat.training import gradient_backends, vmap
+from offbeat.training import vmap
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 SETTINGS = {"cluster": offbeat.Cluster(workers=4), "budget": offbeat.Budget(samples=96)}
@@ -58,7 +59,7 @@ def test_a_weight_that_a_callback_changes_reaches_a_traced_program(argument, mon
 
 
 def test_large_intermediates_rule_out_batching_but_large_constants_do_not(monkeypatch):
-    monkeypatch.setattr(gradient_backends, "MAX_CPU_BATCHED_BYTES", 1 << 20)
+    monkeypatch.setattr(backend_plan, "MAX_CPU_BATCHED_BYTES", 1 << 20)
     monkeypatch.setattr("offbeat.replicas.grouping.MAX_WORKING_BYTES", 1 << 16)
     matrix, start = torch.eye(300), torch.ones(300)
     outer = Objective(function=lambda x: (x.outer(x) - matrix).square().mean(), start=start)

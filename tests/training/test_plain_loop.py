@@ -18,6 +18,7 @@ from offbeat.methods import AllReduceSGD
 from offbeat.problems import Split, Supervised, evaluation
 from offbeat.replicas import group_experiments, optimizers, simulate_group
 from offbeat.replicas.simulation import ReplicaSimulation
+from offbeat.simulator.backend_plan import choose_backend
 from offbeat.simulator.simulation import Simulation
 from offbeat.training import full_batch
 from offbeat.training.experiment_setup import ExperimentSetup
@@ -372,10 +373,8 @@ def test_reading_a_parameter_through_data_is_allowed():
     "make", [with_hook, with_layer_hook, partial(Writing, lambda w: random.random())]
 )
 def test_vmap_is_not_chosen_for_models_with_untraceable_side_effects(make):
-    assert (
-        ExperimentSetup(experiment_of(make, cluster=offbeat.Cluster(workers=4))).evaluator_name()
-        == "serial"
-    )
+    setup = ExperimentSetup(experiment_of(make, cluster=offbeat.Cluster(workers=4)))
+    assert choose_backend(setup).name == "serial"
 
 
 def test_a_model_created_in_eval_mode_trains_with_dropout():

@@ -110,7 +110,9 @@ def summary_lines(run: Run) -> list[tuple[str, str]]:
             lines.append(("consensus", f"distance {last.consensus:.4g} from the mean model"))
     if evaluator := run.resolved.get("evaluator"):
         text = evaluator + (" with fused convolutions" if run.fused_conv else "")
-        if run._proof_failure:
+        if experiment.device != "cpu" and "evaluator" in run.reasons:
+            text += f" ({run.reasons['evaluator']})"
+        elif run._proof_failure:
             text += f" (not proved stateless: {run._proof_failure})"
         lines.append(("evaluator", "plain PyTorch" if experiment.plain else text))
     lines.append(("stopped", stop_text(run)))

@@ -19,6 +19,7 @@ from ..experiments.identity.inputs import paths_of
 from ..problems.fetch import FAILED_DOWNLOADS
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
+from ..training.device_reuse import reusing_device
 from ..util.arguments import quoted
 from ..util.file_cache import checksum
 from ..util.files import is_read_only
@@ -83,18 +84,21 @@ class Executor:
         self._reused = set[Task[Any]]()
         """The tasks that were loaded, until their progress has been reported."""
         self._stack = ExitStack()
+        self._reuse = ExitStack()
         self._jobs = 0
         """The number of processes, which is chosen for the first tasks that run."""
         self._memory = JobMemory()
 
     def __enter__(self) -> Self:
         self._downloads_token = FAILED_DOWNLOADS.set(FAILED_DOWNLOADS.get({}))
+        self._reuse.enter_context(reusing_device())
         return self
 
     def __exit__(self, *error: Any) -> None:
         try:
             self._stack.__exit__(*error)
         finally:
+            self._reuse.close()
             FAILED_DOWNLOADS.reset(self._downloads_token)
             for parent in self._cell_parents:
                 drop_partial(parent)

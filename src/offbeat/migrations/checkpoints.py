@@ -48,6 +48,14 @@ def _add_states_and_schedule(name: str, fields: Fields) -> None:
         fields["parts"]["simulation"]["evaluates_frequently"] = True
 
 
+def _add_device_state(name: str, fields: Fields) -> None:
+    """Up to version 9, an accelerator scanned every gradient, and attention was not fused."""
+    if name == ROOT:
+        fields["gradients"]["has_marks"] = True
+        fields["gradients"]["math_attention"] = True
+        fields["device_generator"] = None
+
+
 def current_reference(reference: tuple[Any, ...], version: int) -> tuple[Any, ...] | None:
     """Return today's form of a reference in the graph, or None if its target is no longer used."""
     if version > 1 or reference[0] not in ("class", "method"):
@@ -69,11 +77,12 @@ def as_fields(state: Any, names: list[str]) -> Fields:
 
 CHECKPOINT = Format(version=3, first=2)  # From 3 on, a node may have a `PythonState`.
 SIMULATOR = Format(
-    version=9,
+    version=10,
     steps={
         2: _remove_underscores,
         3: _add_loss_checks,
         6: _add_correction,
         9: _add_states_and_schedule,
+        10: _add_device_state,
     },
 )

@@ -28,6 +28,11 @@ class GlobalRandomState:
         self._seeds = np.random.SeedSequence(key).generate_state(3).tolist()
         self._state: tuple[Any, ...] | None = None
 
+    @property
+    def torch_seed(self) -> int:
+        """The seed with which PyTorch's generator begins."""
+        return self._seeds[0]
+
     @contextmanager
     def active(self, *, advance: bool = True) -> Generator[None]:
         """Use this state inside the `with` block, then restore the caller's state.

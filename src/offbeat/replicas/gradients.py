@@ -7,7 +7,7 @@ stops *running* when it diverges or is stopped early.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from itertools import islice
 from typing import Any
@@ -16,11 +16,12 @@ import torch
 from torch import Tensor
 
 from ..core.suspensions import GradientRequest
+from ..simulator.backend_plan import choose_backend
 from ..simulator.gradients import Gradients
 from ..system.cores import available_cores
 from ..tensors.fast_paths import gradients
 from ..tensors.vectors import are_finite
-from ..training.batched_terms import noise_of
+from ..training.batched_terms import advance_generator, noise_of
 from ..training.experiment_setup import ExperimentSetup
 from ..training.gradient_backends import Evaluator, PendingGradient
 from .model import BATCH_BYTES, StackedModel
@@ -50,7 +51,7 @@ class ReplicaEvaluator(Evaluator):
         self._started: dict[PendingGradient, Future[None]] = {}
         self._pool = None
         may_use_threads = self._max_batched_jobs == 1 and model.is_thread_safe
-        if may_use_threads and setup.evaluator_name() == "pool":
+        if may_use_threads and choose_backend(setup).name == "pool":
             self._pool = ThreadPoolExecutor(
                 available_cores(),
                 "offbeat-gradient",
@@ -72,8 +73,14 @@ class ReplicaEvaluator(Evaluator):
         self.losses.pop(job, None)
 
     def answer(self, job: PendingGradient) -> None:
-        if job.vector is not None and job not in self._started:
-            return  # It was computed along with an earlier job.
+        if job.vector is None or job in self._started:  # It may have come with an earlier job.
+            self._finish(job)
+        advance_generator(job, self.draw_noise)
+
+    def to_recompute(self, jobs: Iterable[PendingGradient]) -> dict[PendingGradient, Tensor]:
+        return super().to_recompute(job for job in jobs if job.vector is None)
+
+    def _finish(self, job: PendingGradient) -> None:
         if self._proof is None or self._proof.has_changed():  # Each replica then runs on its own.
             raise RuntimeError("a value that the model, loss or penalty reads has changed")
         if job in self._started:

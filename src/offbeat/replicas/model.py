@@ -24,7 +24,7 @@ from ..problems.supervised import penalty_of
 from ..tensors.batch_norm import drop_running_statistics
 from ..training.batched_terms import FunctionalPenalty
 from ..training.experiment_setup import ExperimentSetup
-from ..training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
+from ..training.vmap import SERIAL_UNDER_VMAP, has_sparse_gradients
 from ..util.torch_private import Convolution, quiet_vmap, tree_leaves
 from .layers import forward, stackable_layers
 

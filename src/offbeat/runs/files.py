@@ -62,6 +62,7 @@ class _Result(History, Protocol):
     vector: Tensor
     layout: Layout
     resolved: dict[str, Any]
+    reasons: dict[str, str]
     fused_conv: bool
     _proof_failure: str | None
     summary: str
@@ -101,6 +102,7 @@ def write_run(
         **note_fields(run.notes),
         "description": run.description.record(),
         "versions": getattr(run, "_versions", None) or versions(),
+        "reasons": run.reasons,
         "fused_conv": run.fused_conv,
         "proof_failure": run._proof_failure,
         "layout": {"names": run.layout.names, "shapes": run.layout.shapes},
@@ -172,6 +174,7 @@ def read_run(folder: Path, *, with_trace: bool = True) -> dict[str, Any]:
         outcome["error"] = read_error(record)
         outcome["notes"] = read_notes(record)
         outcome["inputs"] = record["inputs"] if is_record(record["inputs"] or {}) else None
+        outcome["reasons"] = dict(record.get("reasons", {}))
         outcome["fused_conv"] = record["fused_conv"] is True
         outcome["_proof_failure"] = record["proof_failure"]
         outcome["_versions"] = {k: str(v) for k, v in dict(record["versions"]).items()}

@@ -94,6 +94,7 @@ class Run:
         traceback: the frames of the user's code that raised `error`, if any. It is not saved.
         notes: warnings and remarks, one line each.
         resolved: the choices made for settings left at "auto", which are saved in their place.
+        reasons: why a simulation has its gradient backend, under "evaluator".
         fused_conv: whether the model ran with fused convolutions, which round differently.
         summary: which workers were slow and how long the others waited. Set only for a script's
             job, which is a run recorded by `distribute` or `offbeat launch`.
@@ -114,6 +115,7 @@ class Run:
     notes: list[str] = field(default_factory=list[str])
     buffers: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     resolved: dict[str, Any] = field(default_factory=dict[str, Any])
+    reasons: dict[str, str] = field(default_factory=dict[str, str])
     fused_conv: bool = False
     summary: str = ""
     inputs: InputRecord | None = None

@@ -33,7 +33,7 @@ class SharedSettings(TypedDict, total=False):
     seed: int
     evaluate_every: int | Literal["epoch"] | None
     evaluate_on: Literal["validation", "test"]
-    evaluator: Literal["auto", "serial", "vmap", "pool"]
+    evaluator: Literal["auto", "serial", "vmap", "pool", "graph"]
     threads: int
     device: str | torch.device
     inject: bool

@@ -2,7 +2,7 @@
 
 `Simulation` calls `ask` when a worker requests a gradient, and `take` when its simulated compute
 time has passed. In between, a backend computes its value at the requested parameters (the
-*snapshot*): one at a time, batched with `vmap`, or on a thread pool.
+*snapshot*): one at a time, batched with `vmap`, on a thread pool, or as CUDA graphs.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from itertools import islice
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from ..core.suspensions import GradientRequest
 from ..encoding import decode, encode
 from ..problems.supervised import penalty_of
 from ..system.cores import available_cores
+from ..tensors.missing import Marks
 from ..tensors.parameters import PiecewiseVector
 from ..tensors.vectors import LARGE, new_vector
+from ..training.attention import use_math_attention
 from ..training.experiment_setup import ExperimentSetup
 from ..training.gradient_backends import (
     BATCH_SIZES,
@@ -30,12 +31,12 @@ from ..training.gradient_backends import (
     EvaluatorName,
     PendingGradient,
     PoolEvaluator,
-    SerialEvaluator,
-    seed_generators,
 )
 from ..training.vmap import VmapEvaluator, programs_of
 from ..util.devices import using_threads
 from ..util.lazy_list import LazyList
+from .backend_plan import BackendPlan, choose_backend
+from .graph_backend import GraphEvaluator
 
 
 class _OnOneThread(Evaluator):
@@ -48,6 +49,9 @@ class _OnOneThread(Evaluator):
         with using_threads(1):
             self._serial.answer(job)
 
+    def release(self) -> None:
+        self._serial.release()
+
 
 class Gradients:
     """The workers' pending gradients. Each may be computed at any time before it is due."""
@@ -55,12 +59,13 @@ class Gradients:
     def __init__(self, setup: ExperimentSetup) -> None:
         experiment = setup.experiment
         cluster = experiment.cluster
-        self.evaluator: EvaluatorName = setup.evaluator_name()
-        """The name of the backend in use. `_evaluator` is the backend itself."""
+        self.plan = choose_backend(setup)
+        """The backend in use. `_evaluator` is the backend itself."""
+        self.marks = Marks(are_made=bool(setup.behavior.unused))
         self._setup = setup
         self._device = setup.initial.device
         self._fell_back = False
-        """Whether the serial backend has replaced `vmap`, which could not continue."""
+        """Whether the serial backend has replaced one that could not continue."""
         self._may_overlap = True
         """Whether the pool may compute gradients on other threads, before they are due."""
         self._is_large = setup.initial.nbytes >= LARGE
@@ -72,10 +77,17 @@ class Gradients:
         if cluster.balance_batches and not experiment.method.synchronous:
             setup.notes.append("cluster.balance_batches has no effect on an asynchronous method")
 
+    @property
+    def reason(self) -> str:
+        """Why the run has its backend, or how that runs."""
+        return self._evaluator.detail or self.plan.reason
+
     def _make_evaluator(self) -> Evaluator:
-        setup = self._setup
+        setup, name = self._setup, self.plan.name
+        if name == "graph":
+            return GraphEvaluator(setup)
         loss, train, penalty = setup.problem.loss, setup.data.train, penalty_of(setup.problem)
-        if self.evaluator == "vmap":
+        if name == "vmap":
             programs = programs_of(setup.problem, setup.experiment.seed)
             unused = setup.behavior.unused if setup.marks else None
             samples = setup.experiment.sample_budget or 0
@@ -91,11 +103,11 @@ class Gradients:
                 proof=setup.new_proof(),
                 requires_proof=setup.experiment.evaluator == "auto",
             )
-        if self.evaluator == "pool" and not self._may_overlap:
+        if name == "pool" and not self._may_overlap:
             return _OnOneThread(setup.serial_evaluator())
         threads = min(available_cores(), len(setup.workers))
         # On one thread, the serial backend gives the pool's results without its overhead.
-        if self.evaluator == "pool" and (threads > 1 or setup.experiment.threads > 1):
+        if name == "pool" and (threads > 1 or setup.experiment.threads > 1):
             return PoolEvaluator(
                 setup.models.make,
                 loss,
@@ -106,10 +118,12 @@ class Gradients:
                 proof=setup.new_proof(),
                 is_proved=setup.is_proved,
             )
-        return setup.serial_evaluator(new_vector if self._is_large else None)
+        return setup.serial_evaluator(
+            new_vector if self._is_large and setup.initial.is_cpu else None
+        )
 
     def renew(self) -> None:
-        """Replace the backend, which must have no jobs, by a new one with new models."""
+        """Replace the backend by a new one with new models. Its jobs are not submitted again."""
         self._evaluator.close()
         self._evaluator = self._make_evaluator()
 
@@ -118,10 +132,10 @@ class Gradients:
 
         Nothing is then computed during a pause.
         """
-        if self.evaluator == "pool":
+        if self.plan.name in ("pool", "graph"):
             self._may_overlap = False
-            if self._setup.experiment.threads == 1:
-                self.evaluator = "serial"
+            if self.plan.name == "graph" or self._setup.experiment.threads == 1:
+                self.plan = BackendPlan("serial", "nothing may be computed during a pause")
             self.renew()
 
     def ask(self, rank: int, request: GradientRequest, *, is_stable: bool = False) -> float:
@@ -138,7 +152,8 @@ class Gradients:
         return next(self._compute_times[rank])
 
     def _submit(self, rank: int, request: GradientRequest) -> None:
-        job = self._jobs[request] = self._setup.job(rank, request)
+        loads = not self._evaluator.loads_batches
+        job = self._jobs[request] = self._setup.job(rank, request, loads=loads)
         self._evaluator.ask(job)
 
     def take(self, request: GradientRequest) -> PendingGradient:
@@ -146,32 +161,22 @@ class Gradients:
         job = self._jobs.pop(request)
         if self._fell_back and job.vector is not None:
             return job  # `vmap` computed it before the fallback below, and kept no snapshot.
+        compute = partial(self._setup.states.compute, request.node.rank)
         try:
-            self._setup.states.compute(request.node.rank, partial(self._evaluator.answer, job))
-        except EvaluatorError:
-            if self._setup.experiment.evaluator != "auto":
+            compute(partial(self._evaluator.answer, job))
+        except EvaluatorError as error:
+            if self._setup.experiment.evaluator == "vmap":  # The serial backend rounds otherwise.
                 raise
-            self.evaluator, self._fell_back = "serial", True
-            self._evaluator = self._make_evaluator()
-            self._evaluator.answer(job)
-        if self.evaluator == "vmap":
-            self._advance_generator(job)
-        if self._is_large and isinstance(self._evaluator, SerialEvaluator):
+            self.plan, self._fell_back = BackendPlan("serial", str(error)), True
+            self.renew()
+            compute(partial(self._evaluator.answer, job))
+        if self._is_large:
             # To lower peak memory, free the parameters before flattening the gradient.
-            self._evaluator.buffer.release()
+            self._evaluator.release()
             job.snapshot = request.snapshot = job.snapshot.new_empty(0)
             if isinstance(job.vector, PiecewiseVector):
                 job.vector = job.vector.dense()
         return job
-
-    def _advance_generator(self, job: PendingGradient) -> None:
-        """Leave the global generator as a serial run would, in case the optimizer samples."""
-        if job.generator_state is not None:
-            torch.set_rng_state(job.generator_state)
-            return
-        seed_generators(job.seed, self._device)
-        if self._evaluator.draw_noise is not None:  # Checkpoints do not store that state.
-            self._evaluator.draw_noise()
 
     def drop(self, request: GradientRequest) -> None:
         """Cancel a pending gradient."""
@@ -179,13 +184,19 @@ class Gradients:
         if job is not None:
             self._evaluator.drop(job)
 
+    def settle(self) -> None:
+        """Prepare for the user's callbacks to run."""
+        self._evaluator.settle()
+
     def save(self) -> dict[str, Any]:
         """Return the pending gradients, so that `load` can reproduce how they are batched."""
-        queued = self._jobs_to_recompute()
+        queued = self._evaluator.to_recompute(self._jobs.values())
         states = self._setup.states.save()
         requests = {job: request for request, job in self._jobs.items()}
         return {
-            "backend": (self.evaluator, self._fell_back),
+            "backend": (self.plan.name, self._fell_back),
+            "has_marks": self.marks.are_made,
+            "math_attention": self._setup.uses_math_attention,
             "draws": self._draws,
             "python_states": encode(states) if states else None,
             "queued": [(requests.get(job), snapshot) for job, snapshot in queued.items()],
@@ -198,13 +209,11 @@ class Gradients:
 
     def load(self, saved: dict[str, Any]) -> None:
         """Continue from the result of `save`, whose requests must belong to this simulation."""
-        backend = saved["backend"]
-        is_automatic = self._setup.experiment.evaluator == "auto"
-        if is_automatic and backend[0] != "serial" and not self._setup.is_proved:
-            backend = "serial", True  # The release that saved it asked for no proof.
-        if backend != (self.evaluator, self._fell_back):
-            self.evaluator, self._fell_back = backend
-            self.renew()
+        self._load_backend(*saved["backend"])
+        self.marks.are_made |= saved["has_marks"]
+        if saved["math_attention"]:
+            self._setup.uses_math_attention = True
+            use_math_attention(self._device)
         self._draws = saved["draws"]
         if saved["python_states"] is not None:
             self._setup.states.load(decode(saved["python_states"], device=self._device))
@@ -228,16 +237,15 @@ class Gradients:
                 request.snapshot = snapshot
                 self._submit(request.node.rank, request)
 
-    def _jobs_to_recompute(self) -> dict[PendingGradient, Tensor]:
-        """Return the jobs that a resumed run must compute, in order, with their parameters."""
-        backend = self._evaluator
-        batched: dict[PendingGradient, Tensor] = {}
-        if isinstance(backend, VmapEvaluator):
-            batched = dict(zip(backend._asked, backend._rows, strict=False))
-        # The pool's threads may be working on any job, and recomputing one gives the same result.
-        is_pool = isinstance(backend, PoolEvaluator)
-        others = (job for job in self._jobs.values() if is_pool or job.vector is None)
-        return batched | {job: job.snapshot for job in others if job not in batched}
+    def _load_backend(self, name: EvaluatorName, fell_back: bool) -> None:
+        is_automatic = self._setup.experiment.evaluator == "auto"
+        if name == "graph":  # It rounds as the serial backend does.
+            name = "graph" if self.plan.name == "graph" else "serial"
+        elif is_automatic and name != "serial" and not self._setup.is_proved:
+            name, fell_back = "serial", True  # The release that saved it asked for no proof.
+        if (name, fell_back) != (self.plan.name, self._fell_back):
+            self.plan, self._fell_back = BackendPlan(name, "the checkpoint used it"), fell_back
+            self.renew()
 
     def close(self) -> None:
         """Stop the gradient backend and the processes that prefetch batches."""

@@ -69,7 +69,7 @@ class Result:
         buffers: dict[str, Tensor],
     ) -> Run:
         simulation, setup = self._simulation, self._simulation.setup
-        resolved: dict[str, object] = {"evaluator": simulation.gradients.evaluator}
+        resolved: dict[str, object] = {"evaluator": simulation.gradients.plan.name}
         if simulation.cluster is not simulation.experiment.cluster:
             resolved["cluster"] = to_config(simulation.cluster)
         inputs = {}  # Nothing reads those of a trial, and their checksums cover all of the data.
@@ -91,6 +91,7 @@ class Result:
             traceback=self.traceback,
             notes=self.notes(stop, rows) + nan_loss_notes(trace, error),
             resolved=resolved,
+            reasons={"evaluator": simulation.gradients.reason},
             _proof_failure=setup.proof_failure,
             fused_conv=setup.fused_conv,
             _latest=setup.latest,
@@ -116,6 +117,8 @@ class Result:
         if has_continued and stop != "interrupted":
             notes += self._late_fault_notes()
         notes += self._overlap.notes
+        if experiment.evaluator == "graph" and simulation.gradients.plan.name != "graph":
+            notes.append(f"evaluator: serial replaced graph, since {simulation.gradients.reason}")
         notes += schedule_notes(
             experiment, simulation.evaluation, rows, is_frequent=self._evaluations.is_frequent
         )

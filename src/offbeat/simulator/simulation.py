@@ -33,6 +33,7 @@ from ..experiments.model_state import copy_state
 from ..experiments.stops import Stop
 from ..runs.run import Metrics, Run
 from ..system.garbage import collecting_every
+from ..tensors.missing import MARKS
 from ..tensors.parameters import Dense, aligned_rows, as_flat_tensor
 from ..tensors.vectors import LARGE
 from ..training.determinism import deterministic_kernels, seeded
@@ -41,6 +42,7 @@ from ..training.evaluation import Evaluation
 from ..training.experiment_setup import ExperimentSetup, Progress
 from ..training.shard_settings import require_same_on_shards
 from ..training.shared_parameters import CommonParameters
+from ..util.callers import set_context_var
 from ..util.devices import using_threads
 from ..util.errors import RunError, user_traceback
 from .budget import FINAL_STOPS, GradientBudget
@@ -328,6 +330,7 @@ class Simulation(Executor):
             self._overlap.watch(),
             using_threads(self.experiment.threads),
             deterministic_kernels(self.experiment.device),
+            set_context_var(MARKS, self.gradients.marks),
             generators or seeded(self.experiment.seed, self.setup.initial.device),
             # Garbage collections mostly rescan pending requests.
             collecting_every(OBJECTS_PER_WORKER * self.experiment.cluster.workers),
@@ -339,7 +342,7 @@ class Simulation(Executor):
     ) -> Generator[None, None, str | None]:
         """Process all events. Return the error message if the run fails, and otherwise None."""
         try:
-            with explain_out_of_memory(self.gradients.evaluator):
+            with explain_out_of_memory(self.gradients.plan.name):
                 if drive is None:
                     self.begin()
                 else:
@@ -454,6 +457,7 @@ class Simulation(Executor):
 
     def _evaluate(self, *, final: bool = False) -> None:
         """Evaluate the model. Every evaluation passes through here, for subclasses to override."""
+        self.gradients.settle()
         self._evaluations.record(final=final)
 
     def _conclude(self, error: str | None) -> Run:

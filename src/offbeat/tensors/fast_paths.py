@@ -57,8 +57,18 @@ _OPTIMIZER_PACKAGES = ("torch.optim.", "offbeat.optim.")
 
 def gradients(loss: Tensor, parameters: Sequence[nn.Parameter]) -> Sequence[Tensor]:
     """Return the gradients, with zeros where the loss does not depend on a parameter."""
-    grads: Any = torch.autograd.grad(loss, parameters, allow_unused=True)
-    return [torch.zeros_like(p) if g is None else g for p, g in zip(parameters, grads, strict=True)]
+    return gradients_and_unused(loss, parameters)[0]
+
+
+def gradients_and_unused(
+    loss: Tensor, parameters: Sequence[nn.Parameter]
+) -> tuple[list[Tensor], set[int]]:
+    """Return `gradients`, and the indices of the parameters that the loss does not depend on."""
+    grads: list[Any] = list(torch.autograd.grad(loss, parameters, allow_unused=True))
+    unused = {index for index, gradient in enumerate(grads) if gradient is None}
+    for index in unused:
+        grads[index] = torch.zeros_like(parameters[index])
+    return grads, unused
 
 
 def has_unmodified_step(optimizer: Optimizer) -> bool:

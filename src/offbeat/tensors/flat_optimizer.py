@@ -50,9 +50,9 @@ UNUSABLE_OPTIMIZERS = {
 class ParameterOptimizer:
     """A `torch.optim` optimizer over the views of one flat vector, which it updates in place.
 
-    For a small model and an elementwise optimizer, adjacent parameters are fused ("joined") into
-    one tensor to reduce call overhead. A *stepped* tensor is one that `inner` sees: a parameter,
-    or several fused ones. `states` still reports each parameter separately.
+    For an elementwise optimizer, adjacent parameters are fused ("joined") into one tensor to reduce
+    call overhead, unless they are large and on the CPU. A *stepped* tensor is one that `inner`
+    sees: a parameter, or several fused ones. `states` still reports each parameter separately.
 
     `step` either copies the gradient into a buffer that every `.grad` is a view of, or points each
     `.grad` at the caller's gradient for the duration of the step.
@@ -76,9 +76,9 @@ class ParameterOptimizer:
         self._preserves_gradients = not self.is_isolated and _preserves_gradients(self.inner)
         self.part: slice | None = None
         """The slice of the vector that is updated, or None for all of it."""
-        self._may_fuse = (
-            not self.is_separate and parameters.nbytes <= COPIED and _is_fusable(self.inner)
-        )
+        # On a CPU, separate tensors keep the operands of a large step in the cache.
+        gains = parameters.nbytes <= COPIED or not parameters.is_cpu
+        self._may_fuse = not self.is_separate and gains and _is_fusable(self.inner)
         """Whether fusing adjacent tensors is valid and worthwhile."""
         self._arrange(joined=self._may_fuse and not self.inner.state)
         if self._may_fuse and not self.joined:

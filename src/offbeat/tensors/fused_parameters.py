@@ -1,7 +1,7 @@
 """Fuse adjacent parameters and their optimizer state into single tensors.
 
 Adjacent parameters occupy one slice of the flat vector. An elementwise optimizer can update that
-slice as a single tensor, with fewer operator calls. `ParameterOptimizer` does so for small models.
+slice as a single tensor, with fewer operator calls. See `ParameterOptimizer`.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -90,8 +90,9 @@ class MixedPrecisionOptimizer(ParameterOptimizer):
         gradients = (
             self._split_gradient(gradient) if isinstance(gradient, Tensor) else gradient.tensors
         )
+        skipped = self._skipped(gradients)
         for index, (stepped, tensor) in enumerate(zip(self._stepped, gradients, strict=True)):
-            stepped.parameter.grad = self._gradient_of(index, tensor)
+            stepped.parameter.grad = None if index in skipped else self._gradient_of(index, tensor)
         self.scale(scale)
         try:
             self._step()
@@ -99,11 +100,12 @@ class MixedPrecisionOptimizer(ParameterOptimizer):
             self._release_gradients()
         self.has_stepped = True
 
-    def _gradient_of(self, index: int, tensor: Tensor) -> Tensor | None:
-        """Convert parameter `index`'s part of the gradient to that parameter's dtype.
+    def _skipped(self, gradients: Sequence[Tensor]) -> Collection[int]:
+        """Return the indices of the parameters that this step leaves without a gradient."""
+        return ()
 
-        Subclasses may return None to make the optimizer skip the parameter.
-        """
+    def _gradient_of(self, index: int, tensor: Tensor) -> Tensor:
+        """Convert parameter `index`'s part of the gradient to that parameter's dtype."""
         return tensor.to(self._tensors[index].dtype, copy=not self._preserves_gradients)
 
 

@@ -19,6 +19,8 @@ from .vectors import concatenate
 
 ALIGNMENT = 64
 """The byte alignment of PyTorch's allocations. A matrix product's rounding may depend on it."""
+DEVICE_ALIGNMENT = 512
+"""The same on an accelerator."""
 
 COPIED = 1 << 20
 """The vector size in bytes up to which making a copy is cheaper than avoiding it."""
@@ -47,9 +49,13 @@ class SparseVector:
         return vector.data  # With a new version counter, by which the simulator sees changes.
 
 
+def alignment_of(tensor: Tensor) -> int:
+    return ALIGNMENT if tensor.is_cpu else DEVICE_ALIGNMENT
+
+
 def aligned_rows(like: Tensor, rows: int) -> Tensor:
     """Return an uninitialized matrix (rows, d) whose rows are aligned as separate vectors are."""
-    padding = -len(like) % (ALIGNMENT // like.itemsize)
+    padding = -len(like) % (alignment_of(like) // like.itemsize)
     return like.new_empty(rows, len(like) + padding)[:, : len(like)]
 
 

@@ -24,6 +24,16 @@ def noise_of(jobs: Sequence[PendingGradient], draw: Callable[[], Tensor]) -> lis
     return noise
 
 
+def advance_generator(job: PendingGradient, draw_noise: Callable[[], Tensor] | None) -> None:
+    """Leave the global generator as a serial run would, in case the optimizer samples."""
+    if job.generator_state is not None:
+        torch.set_rng_state(job.generator_state)
+        return
+    seed_generators(job.seed, job.snapshot.device)
+    if draw_noise is not None:  # Checkpoints do not store that state.
+        draw_noise()
+
+
 class FunctionalPenalty(nn.Module):
     """Computes a model's penalty at other parameters. `functional_call` needs a module for that."""
 

@@ -11,8 +11,8 @@ from ..problems.means import CHECKED_BATCHES, CountedBatches, batch_dependence, 
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import penalty_of
 from ..tensors.batch_norm import is_batch_norm
-from ..tensors.fast_paths import gradients
-from ..tensors.missing import mark_missing, marked_gradients, missing_parameters
+from ..tensors.fast_paths import gradients_and_unused
+from ..tensors.missing import mark_only
 from ..util.torch_private import Dropout
 from .determinism import fork_generators
 from .gradient_backends import (
@@ -73,7 +73,6 @@ class FullBatchEvaluator(Evaluator):
         *,
         marks: bool = False,
     ) -> None:
-        self._gradients = marked_gradients if marks else gradients
         self._marks = marks
         self._buffer = EvaluationBuffer(module)
         self._problem = problem
@@ -90,7 +89,7 @@ class FullBatchEvaluator(Evaluator):
         dtype = torch.promote_types(job.snapshot.dtype, torch.float32)
         mean, total_weight, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
         # The parameters that no chunk has used so far. They are marked, so that steps skip them.
-        missing = set(range(len(buffer.parameters)) if self._marks else ())
+        missing = set(range(len(buffer.parameters)))
         # Split evenly, because batch norm cannot handle a last chunk of one sample.
         for chunk in job.indices.tensor_split(-(-len(job.indices) // self._chunk_size)):
             inputs, targets = self._loader.read(chunk, int(torch.randint(1 << 62, ())))
@@ -101,11 +100,10 @@ class FullBatchEvaluator(Evaluator):
                 if penalty is not None:  # The mean over the chunks counts it once.
                     loss = loss + penalty(buffer.module)
                 total_weight += weight
-                gradient = buffer.layout.flatten(self._gradients(loss, buffer.parameters))
-                if missing:
-                    missing.intersection_update(missing_parameters(gradient, buffer.layout))
-                mean.lerp_(gradient.to(dtype), weight / total_weight)
+                tensors, unused = gradients_and_unused(loss, buffer.parameters)
+                missing &= unused
+                mean.lerp_(buffer.layout.flatten(tensors).to(dtype), weight / total_weight)
                 job.loss += (loss.item() - job.loss) * weight / total_weight
-        for index in missing:
-            mark_missing(mean[buffer.layout.spans[index]])
         job.vector = mean.to(job.snapshot.dtype)
+        if self._marks:
+            mark_only(job.vector, buffer.layout, missing)

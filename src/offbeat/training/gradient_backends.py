@@ -2,7 +2,7 @@
 
 A backend (`Evaluator`) computes the gradient of a minibatch at a *snapshot*, which is a flat vector
 of parameters. The simulator submits a job with `ask` when a worker requests a gradient, and calls
-`answer` when the result is due. `vmap.py` has a third backend.
+`answer` when the result is due. `vmap.py` and `simulator.graph_backend` have the other two.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from __future__ import annotations
 import math
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import nullcontext
+from contextvars import copy_context
 from dataclasses import dataclass
 from operator import attrgetter
 from queue import SimpleQueue
@@ -27,27 +28,29 @@ from ..problems import Samples, call_model
 from ..problems.batch import Batch, map_tensors
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import Penalty
-from ..tensors.fast_paths import gradients
-from ..tensors.missing import marked_gradients
+from ..tensors.fast_paths import gradients_and_unused
+from ..tensors.missing import mark_only, marked_tensors
 from ..tensors.parameters import (
-    ALIGNMENT,
     COPIED,
     Layout,
     PiecewiseVector,
+    SparseVector,
     Values,
+    alignment_of,
     trained_parameters,
     with_own_storage,
 )
 from ..tensors.vectors import LARGE
 from ..util.errors import RunError
 from ..util.random_state import comparable_random_state
-from ..util.torch_private import Convolution, has_gradient_hooks
 from .proof import Proof
 from .thread_checks import global_generator_forbidden, is_compiled
 from .thread_kernels import kernels_available, thread_kernels
 
 Loss = Callable[[Tensor, Tensor], Tensor]
-EvaluatorName = Literal["serial", "vmap", "pool"]
+EvaluatorName = Literal["serial", "vmap", "pool", "graph"]
+BATCH_SIZES = (4, 8, 16, 32, 64, 96, 128)
+"""The numbers of gradients that `vmap` computes at once."""
 BIND_BYTES = 1 << 15
 """The number of bytes that take as long to copy as one parameter takes to bind to a vector."""
 _is_sparse = attrgetter("is_sparse")
@@ -87,9 +90,14 @@ def read_losses(jobs: Sequence[PendingGradient], losses: Tensor, checks: Tensor)
 
     `checks` (k,) holds each gradient's sum or norm. If that is finite, so is the gradient.
     """
-    rows = torch.stack([losses.detach(), checks.isfinite().to(losses)], dim=1).tolist()
-    for job, (loss, finite) in zip(jobs, rows, strict=False):
-        job.loss, job.known_finite = loss, bool(finite)
+    rows = torch.stack([losses.detach(), checks], dim=1).tolist()
+    for job, (loss, check) in zip(jobs, rows, strict=False):
+        job.loss, job.known_finite = loss, math.isfinite(check)
+
+
+def wide_sum(vector: Tensor) -> Tensor:
+    """Return the sum of a gradient, for `read_losses`. In 16 bits, it would easily overflow."""
+    return vector.sum(dtype=torch.promote_types(vector.dtype, torch.float32))
 
 
 def seed_generators(seed: int, device: torch.device) -> None:
@@ -128,7 +136,7 @@ class EvaluationBuffer:
         self._bound = self._last_copied = torch.empty(0)
         self._copies: list[tuple[Tensor, Tensor]] = []
         """The parameters that cannot share the flat tensor's memory, each with its part of it."""
-        self._bind(self.flat)
+        self.bind(self.flat)
         self.release()
 
     def hold(self, snapshot: Tensor, *, again: bool = False) -> None:
@@ -142,10 +150,11 @@ class EvaluationBuffer:
             self._update_copies()
             return
         again = again or snapshot is self._last_copied
-        can_bind = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
+        is_aligned = snapshot.data_ptr() % alignment_of(snapshot) == 0
+        can_bind = snapshot.dtype == self.flat.dtype and is_aligned
         is_costly = snapshot.nbytes > min(COPIED, BIND_BYTES * len(self.parameters))
         if (again or is_costly) and can_bind and snapshot.is_contiguous():
-            self._bind(snapshot)
+            self.bind(snapshot)
         else:
             self.load(snapshot)
             self._last_copied = snapshot
@@ -154,7 +163,7 @@ class EvaluationBuffer:
         """Copy `vector` (d,) into the module's parameters."""
         if not self.flat.is_contiguous():  # `release` replaced it with an expanded scalar.
             self.flat = self.flat.new_empty(self.flat.shape)
-        self._bind(self.flat)
+        self.bind(self.flat)
         self.flat.copy_(vector)
         self._update_copies()
 
@@ -162,9 +171,9 @@ class EvaluationBuffer:
         """Free a large module's parameters, which are undefined until the next `hold` or `load`."""
         if self.flat.nbytes >= LARGE:
             self.flat = self._last_copied = self.flat.new_zeros(1).expand_as(self.flat)
-            self._bind(self.flat)
+            self.bind(self.flat)
 
-    def _bind(self, flat: Tensor) -> None:
+    def bind(self, flat: Tensor) -> None:
         """Make the module's parameters use the memory of `flat`."""
         if flat is self._bound:
             return
@@ -189,8 +198,10 @@ class Evaluator(ABC):
 
     copies_snapshots = False
     """Whether a job's snapshot may change once `ask` has returned."""
-    draw_noise: Callable[[], Tensor] | None = None
-    """Draws the noise of an `Objective`, if the backend passes that to the model."""
+    loads_batches = False
+    """Whether `ask` reads a job's batch, so that the job comes without one."""
+    detail: str | None = None
+    """How the backend runs, if that is known only once it has begun."""
 
     def ask(self, job: PendingGradient) -> None:
         """Submit a job whose result will be needed."""
@@ -201,6 +212,19 @@ class Evaluator(ABC):
     @abstractmethod
     def answer(self, job: PendingGradient) -> None:
         """Set `vector` and `loss` of a submitted job."""
+
+    def to_recompute(self, jobs: Iterable[PendingGradient]) -> dict[PendingGradient, Tensor]:
+        """Return the jobs that a resumed run must submit, in order, with their snapshots.
+
+        `jobs` are those that have been neither answered nor dropped.
+        """
+        return {job: job.snapshot for job in jobs}
+
+    def settle(self) -> None:
+        """Prepare for the user's code to run, which may write to tensors that jobs read."""
+
+    def release(self) -> None:
+        """Free the memory of a large model until the next job."""
 
     def close(self) -> None:
         """Release the backend's resources."""
@@ -232,7 +256,7 @@ class SerialEvaluator(Evaluator):
     ) -> None:
         self._penalty = penalty
         self._seeds_python = seeds_python
-        self._gradients = marked_gradients if marks else gradients
+        self._marks = marks
         self.buffer = EvaluationBuffer(module, is_proved=is_proved)
         self._loss = loss
         self._train = train
@@ -245,29 +269,43 @@ class SerialEvaluator(Evaluator):
             seed_python_generators(job.seed)
         self.evaluate_unseeded(job)
 
+    def release(self) -> None:
+        self.buffer.release()
+
     def evaluate_unseeded(self, job: PendingGradient) -> None:
-        self.buffer.hold(job.snapshot)
-        inputs, targets = job.batch or self._train.batch(job.indices)
+        loss, vector = self.compute(job.snapshot, job.batch or self._train.batch(job.indices))
+        job.vector = vector
+        if loss.is_cpu or isinstance(vector, SparseVector):
+            job.loss = loss.item()
+        elif isinstance(vector, Tensor):
+            read_losses([job], loss.view(1), wide_sum(vector).view(1))
+        else:
+            read_losses([job], loss.view(1), nn.utils.get_total_norm(vector.tensors).view(1))
+
+    def compute(self, snapshot: Tensor, batch: Batch) -> tuple[Tensor, Values]:
+        """Return the loss and its gradient, without waiting for an accelerator."""
+        self.buffer.hold(snapshot)
+        inputs, targets = batch
         loss = self._loss(call_model(self.buffer.module, inputs), targets)
         if self._penalty is not None:
             loss = loss + self._penalty(self.buffer.module)
-        tensors = self._gradients(loss, self.buffer.parameters)
-        layout, new = self.buffer.layout, self._allocate
-        if job.snapshot.dtype != self.buffer.flat.dtype:
-            tensors, new = [gradient.to(job.snapshot.dtype) for gradient in tensors], None
+        tensors, unused = gradients_and_unused(loss, self.buffer.parameters)
+        return loss.detach(), self._as_vector(tensors, unused, snapshot.dtype)
+
+    def _as_vector(self, tensors: list[Tensor], unused: set[int], dtype: torch.dtype) -> Values:
+        layout, flat, new = self.buffer.layout, self.buffer.flat, self._allocate
         if any(map(_is_sparse, tensors)):
-            job.vector = layout.flatten_sparse(tensors)
-        elif new is None or self.buffer.flat.nbytes <= COPIED:
-            job.vector = layout.flatten(tensors)
-        else:
-            pieces = PiecewiseVector(
-                layout=layout, tensors=tensors, new=lambda: new(self.buffer.flat)
-            )
-            job.vector = pieces if pieces.is_directly_usable else pieces.dense()
-        if loss.is_cpu or any(map(_is_sparse, tensors)):
-            job.loss = loss.item()
-        else:
-            read_losses([job], loss.view(1), nn.utils.get_total_norm(tensors).view(1))
+            tensors = [gradient.to(dtype) for gradient in tensors]
+            return layout.flatten_sparse(self._marked(tensors, unused))
+        if new is None or dtype != flat.dtype or flat.nbytes <= COPIED:
+            vector = layout.flatten(tensors).to(dtype)
+            return mark_only(vector, layout, unused) if self._marks else vector
+        tensors = self._marked(tensors, unused)
+        pieces = PiecewiseVector(layout=layout, tensors=tensors, new=lambda: new(self.buffer.flat))
+        return pieces if pieces.is_directly_usable else pieces.dense()
+
+    def _marked(self, tensors: list[Tensor], unused: set[int]) -> list[Tensor]:
+        return marked_tensors(tensors, unused) if self._marks else tensors
 
 
 class PoolEvaluator(Evaluator):
@@ -316,7 +354,7 @@ class PoolEvaluator(Evaluator):
         if not self._started:
             self._run_first_job(job)
         elif self._may_use_threads():
-            self._pending[job] = self._pool.submit(self._evaluate, job)
+            self._pending[job] = self._submit(self._evaluate, job)
 
     def drop(self, job: PendingGradient) -> None:
         future = self._pending.pop(job, None)
@@ -332,10 +370,13 @@ class PoolEvaluator(Evaluator):
                 return
         # After a fallback or a failure, compute the job serially. A model's error is raised here.
         serial = self._serial or self._fall_back()
-        self._pool.submit(serial.answer, job).result()
+        self._submit(serial.answer, job).result()
 
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
+
+    def _submit[T](self, work: Callable[[PendingGradient], T], job: PendingGradient) -> Future[T]:
+        return self._pool.submit(copy_context().run, work, job)  # The context has the `MARKS`.
 
     def _may_use_threads(self) -> bool:
         if self._serial is None and self._proof is not None and self._proof.has_changed():
@@ -349,7 +390,7 @@ class PoolEvaluator(Evaluator):
         with GlobalRandomState(0).active():
             before = comparable_random_state()
             evaluate = self._evaluate_isolated if self._uses_kernels else self._evaluate
-            future = self._pending[job] = self._pool.submit(evaluate, job)
+            future = self._pending[job] = self._submit(evaluate, job)
             is_isolated = future.exception() is None and comparable_random_state() == before
         if not is_isolated:
             self._fall_back()
@@ -383,76 +424,3 @@ class PoolEvaluator(Evaluator):
     def _evaluate_isolated(self, job: PendingGradient) -> Tensor:
         with global_generator_forbidden():
             return self._evaluate(job)
-
-
-SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
-"""Layers that `vmap` cannot batch, and loops over instead."""
-BATCH_SIZES = (4, 8, 16, 32, 64, 96, 128)
-"""The numbers of gradients that `vmap` computes at once."""
-MAX_BATCHED_BYTES = 2 << 30
-"""On an accelerator, the limit on the estimated memory of one batch of gradients."""
-MAX_CPU_BATCHED_BYTES = 256 << 20
-"""The same on the CPU, where batching such large tensors saves no time."""
-
-
-def has_sparse_gradients(module: nn.Module) -> bool:
-    return any(isinstance(m, nn.Embedding | nn.EmbeddingBag) and m.sparse for m in module.modules())
-
-
-def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool) -> None:
-    """Check that a backend can compute this model's gradients reproducibly.
-
-    `draws` says whether the model draws random numbers in training.
-
-    Raises:
-        ValueError: if it cannot. The message names the alternatives.
-    """
-    on_cpu = all(p.is_cpu for p in module.parameters())
-    if draws and (evaluator == "vmap" or (evaluator == "pool" and not on_cpu)):
-        raise ValueError(
-            f"evaluator {evaluator} is not reproducible for a model with dropout; "
-            "use serial or auto"
-        )
-    if evaluator == "vmap" and has_sparse_gradients(module):
-        raise ValueError("evaluator vmap cannot batch sparse gradients; use serial, pool or auto")
-    if evaluator == "vmap" and any(
-        map(has_gradient_hooks, [*module.parameters(), *module.modules()])
-    ):
-        raise ValueError("evaluator vmap does not run gradient hooks; use serial, pool or auto")
-
-
-def choose_evaluator(
-    module: nn.Module,
-    jobs_in_flight: int,
-    *,
-    draws: bool = False,
-    max_vmap_parameters: float = math.inf,
-    saved_bytes: Callable[[], int] | None = None,
-) -> EvaluatorName:
-    """Select a gradient backend from the module and the number of concurrent gradients.
-
-    Batching speeds up small models but slows down convolutions on CPU, for which threads are
-    faster. Recurrent layers and sparse gradients cannot be batched. The backend affects rounding,
-    so it is selected by rule instead of by timing, which keeps results bitwise reproducible.
-
-    `saved_bytes` measures the tensors that one gradient saves for backward. Without it, the memory
-    of a batch is not limited.
-    """
-    if draws or jobs_in_flight < 4:
-        return "serial"
-    on_cpu = all(p.device.type == "cpu" for p in module.parameters())
-    layers = list(module.modules())
-    if has_sparse_gradients(module) or any(isinstance(m, SERIAL_UNDER_VMAP) for m in layers):
-        return "pool" if on_cpu else "serial"
-    convolutional = any(isinstance(m, Convolution) for m in layers)
-    large = sum(p.numel() for p in module.parameters()) > max_vmap_parameters
-    if on_cpu and (convolutional or large):
-        return "pool"
-    if saved_bytes is None:
-        return "vmap"
-    # Each job has its parameters and two copies of its gradient. Tracing also keeps the graph of
-    # the backward pass.
-    job_bytes = 3 * sum(p.nbytes for _, p in trained_parameters(module)) + 2 * saved_bytes()
-    jobs = next((size for size in BATCH_SIZES if size >= jobs_in_flight), BATCH_SIZES[-1])
-    limit = MAX_CPU_BATCHED_BYTES if on_cpu else MAX_BATCHED_BYTES
-    return "vmap" if jobs * job_bytes <= limit else "serial"

@@ -12,7 +12,7 @@ import threading
 import warnings
 from collections.abc import Generator
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 
 import torch
@@ -20,13 +20,14 @@ from torch import Tensor
 
 from ..experiments.identity.sent_variables import SentVariables, set_variables, variables_to_send
 from ..problems import Data, Samples
-from ..problems.batch import Batch, to_device
+from ..problems.batch import Batch, send_batch
 from ..problems.seeding import GlobalRandomState
 from ..system.forks import shares_imports
 from ..system.main_script import importing_main
 from ..system.pickling import Call, needs_script
 from ..system.shared_arrays import SharedArrays, temporary_folder
 from ..system.workers import WorkerContext
+from .determinism import fork_generators
 from .gradient_backends import seed_generators
 
 
@@ -75,14 +76,19 @@ class BatchLoader:
         """Return a batch. If prefetching it failed, it is read in this process."""
         future = self._pending.pop((seed, indices.cpu().numpy().tobytes()), None)
         if future is not None and future.exception() is None:
-            batch = to_device(pickle.loads(future.result()), self._device)
+            batch = send_batch(pickle.loads(future.result()), self._device)
         else:
             batch = _read(self._data.train, indices, seed)
+        return self.augmented(batch, seed)
+
+    def augmented(self, batch: Batch, seed: int) -> Batch:
+        """Apply the data's `augment`, if it has one, without changing any generator."""
         if self._data.augment is None:
             return batch
-        # This is another random stream than `_read` uses.
-        with GlobalRandomState(seed, 0, 2).active(advance=False):
-            seed_generators(torch.initial_seed(), torch.device(self._device))
+        device = torch.device(self._device)
+        forked = nullcontext() if device.type == "cpu" else fork_generators(device)
+        with forked, _augment_state(seed).active(advance=False):
+            seed_generators(torch.initial_seed(), device)
             augmented: object = self._data.augment(*batch)
         if not isinstance(augmented, tuple | list) or len(augmented) != 2:  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ValueError(
@@ -97,6 +103,15 @@ class BatchLoader:
             self._folder.cleanup()
         self._pool = None
         self._pending.clear()
+
+
+def augment_seed(seed: int) -> int:
+    """Return the seed of PyTorch's generators while the batch with this seed is augmented."""
+    return _augment_state(seed).torch_seed
+
+
+def _augment_state(seed: int) -> GlobalRandomState:
+    return GlobalRandomState(seed, 0, 2)  # This is another random stream than `_read` uses.
 
 
 def _read(samples: Samples, indices: Tensor, seed: int) -> Batch:

@@ -1,4 +1,4 @@
-"""Choose a run's speed-ups: fusion, the gradient backend and replicas.
+"""Prove and examine a problem's code, and choose its fusion. See also `simulator.backend_plan`.
 
 A problem of the user's gets them only if its code has a `Proof`. Rules that count sizes then decide
 whether they pay off. No choice depends on measured time or on free memory.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -21,11 +22,9 @@ from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import LARGE
 from ..util.devices import using_threads
 from .determinism import deterministic_kernels, seeded
-from .gradient_backends import EvaluatorName, choose_evaluator, require_suitable
 from .models import Models
 from .policy import Policy
 from .proof import Proof, prove
-from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
 from .trial import Trial
 from .validation import Behavior
 
@@ -33,7 +32,7 @@ _ANSWERS = WeakKeyDictionary[Problem, dict[Hashable, Any]]()
 """The results of trials in this process, so that the cells of a sweep do not repeat them."""
 
 
-def prove_problem(problem: Problem, models: Models) -> Proof:
+def prove_problem(problem: Problem, models: Models, *, allows_autocast: bool = False) -> Proof:
     """Return the proof of a problem's model, loss and penalty. A built-in problem needs none.
 
     It holds an instance of the model that never runs, so only the user can change what it read.
@@ -47,18 +46,17 @@ def prove_problem(problem: Problem, models: Models) -> Proof:
     if sum(parameter.nbytes for parameter in trained) >= LARGE:
         for parameter in trained:  # Free their values, which a proof does not read.
             parameter.data = parameter.new_zeros(()).expand_as(parameter)
+    prove_with_model = partial(prove, module, allows_autocast=allows_autocast)
     if not isinstance(problem, Supervised):
-        return prove(module, problem.loss)
+        return prove_with_model(problem.loss)
     loss = problem.loss_function if type(problem).loss is Supervised.loss else problem.loss
-    return prove(module, loss, problem.penalty)
+    return prove_with_model(loss, problem.penalty)
 
 
 class Speedups:
-    """Decides which speed-ups an experiment uses.
+    """Runs the trials on which an experiment's speed-ups depend, once for each problem.
 
-    Unless the problem's code `is_proved`, its gradients are computed one at a time, and only the
-    convolutions in an `nn.Sequential` are fused. A backend that the user selects needs no proof.
-    The run records the backend that ran, and replay and resume use it.
+    Unless the problem's code `is_proved`, only the convolutions in an `nn.Sequential` are fused.
     """
 
     def __init__(
@@ -68,13 +66,12 @@ class Speedups:
         trial: Trial,
         module: nn.Module,
         behavior: Behavior,
-        notes: list[str],
         *,
         is_proved: bool,
     ) -> None:
         self.trial = trial
         self._is_proved = is_proved
-        self._experiment, self._behavior, self._notes = experiment, behavior, notes
+        self._experiment = experiment
         self._policy = policy
         # A problem stays equal when a notebook redefines its model, so also key by what it ran.
         code = tuple(getattr(type(layer), "forward", None) for layer in module.modules())
@@ -119,58 +116,7 @@ class Speedups:
     def _deferred(self) -> list[str]:
         return self._once("deferred", lambda: self.trial.models.to_defer(self.trial.batch(0)[0]))
 
-    # The gradient backend
-
-    def evaluator(self, module: nn.Module) -> EvaluatorName:
-        """Return the simulator's backend. Raise ValueError if the one asked for is unsuitable."""
-        experiment, behavior, data = self._experiment, self._behavior, self.trial.data
-        name, is_on_cpu = experiment.evaluator, self.trial.initial.is_cpu
-        if experiment.plain or name == "serial":
-            return "serial"
-        if experiment.full_batch:
-            if name != "auto":
-                raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
-            return "serial"
-        is_one_tensor = data.train.is_one_tensor and data.augment is None
-        if not is_one_tensor and (name == "vmap" or (name == "pool" and not is_on_cpu)):
-            raise ValueError(
-                f"evaluator {name} needs minibatches of one in-memory tensor, without "
-                "augmentation; use serial or auto"
-            )
-        if name == "vmap" and behavior.draws_in_python:
-            raise ValueError(
-                "evaluator vmap cannot batch a model that draws from Python's or NumPy's "
-                "generator; use serial or auto"
-            )
-        if name == "auto":
-            name = self._automatic_evaluator(module, is_one_tensor)
-        require_suitable(name, module, draws=behavior.draws)
-        # Threads would share the generators of NumPy and Python.
-        return "serial" if name == "pool" and behavior.draws_in_python else name
-
-    def _automatic_evaluator(self, module: nn.Module, is_one_tensor: bool) -> EvaluatorName:
-        """Choose by the model's layers, and then adjust for its data, behavior and size."""
-        trial, behavior, workers = self.trial, self._behavior, self._experiment.cluster.workers
-        is_on_cpu = trial.initial.is_cpu
-        if not self._is_proved:
-            return "serial"
-        name = choose_evaluator(
-            module,
-            workers,
-            draws=behavior.draws,
-            max_vmap_parameters=self._policy.max_vmap_parameters,
-            saved_bytes=self.saved_bytes if self._policy.runs_trial else None,
-        )
-        # With more than one thread, the serial backend rounds differently from the pool.
-        is_interchangeable = self._experiment.threads == 1 and is_on_cpu
-        if name == "serial" or not is_one_tensor:
-            may_gain = is_interchangeable and workers > 1
-            name = (
-                "pool" if may_gain and benefits_from_threads(module, trial.batch(0)) else "serial"
-            )
-        if name == "pool" and is_interchangeable and trial.initial.nbytes > MAX_POOL_MODEL_BYTES:
-            return "serial"
-        return name
+    # Batching
 
     def saved_bytes(self) -> int:
         return self._once("saved", self.trial.saved_bytes)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from textwrap import shorten
 from typing import Any
 
@@ -24,7 +24,7 @@ from ..tensors.vectors import copy_into
 from ..util.devices import is_out_of_memory
 from ..util.plain_classes import part_cache
 from ..util.torch_private import quiet_vmap
-from .batched_terms import FunctionalPenalty, noise_of
+from .batched_terms import FunctionalPenalty, advance_generator, noise_of
 from .gradient_backends import (
     BATCH_SIZES,
     Evaluator,
@@ -36,6 +36,8 @@ from .gradient_backends import (
 from .proof import Proof
 from .side_effects import gradient_leaves
 
+SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
+"""Layers that `vmap` cannot batch, and loops over instead."""
 TRACE_COST = 128
 """The number of batches after which tracing a program has saved as much time as it took."""
 RECURRING = 4
@@ -43,6 +45,10 @@ RECURRING = 4
 Program = Callable[..., Any]
 Arguments = tuple[dict[str, Tensor], Tensor, Tensor]
 """A program's parameters by name, inputs and targets, each with one row per job."""
+
+
+def has_sparse_gradients(module: nn.Module) -> bool:
+    return any(isinstance(m, nn.Embedding | nn.EmbeddingBag) and m.sparse for m in module.modules())
 
 
 class Programs:
@@ -150,6 +156,13 @@ class VmapEvaluator(Evaluator):
             self._evaluate_asked()
             if self._error is not None:
                 raise self._error
+        advance_generator(job, self.draw_noise)
+
+    def to_recompute(self, jobs: Iterable[PendingGradient]) -> dict[PendingGradient, Tensor]:
+        """Include dropped jobs, since the size of a batch affects rounding."""
+        batched = dict(zip(self._asked, self._rows, strict=False))
+        others = (job for job in jobs if job.vector is None and job not in batched)
+        return batched | super().to_recompute(others)
 
     def _make_room(self, like: Tensor) -> None:
         """Grow the matrix to the next size, or evaluate its rows if it has the largest size."""

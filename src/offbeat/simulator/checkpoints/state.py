@@ -83,6 +83,7 @@ def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
         ],
         "gradients": simulation.gradients.save(),
         "generator": torch.get_rng_state(),
+        "device_generator": _device_generator_state(simulation.setup.initial.device),
         **note_fields(simulation.setup.notes),
     }
     logs_without_state = {rank: replace(logs[rank], state=b"") for rank in scheduler.nodes}
@@ -128,7 +129,13 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
     simulation.gradients.load(runtime["gradients"])
     simulation.setup.notes[:] = read_notes(runtime)
     torch.set_rng_state(runtime["generator"])
+    if runtime["device_generator"] is not None:
+        torch.get_device_module(device).set_rng_state(runtime["device_generator"], device)
     return differing
+
+
+def _device_generator_state(device: torch.device) -> torch.Tensor | None:
+    return None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
 
 
 def _callback(part: object, name: str) -> Any:

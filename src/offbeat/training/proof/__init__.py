@@ -1,7 +1,7 @@
 """Prove, without running them, that a model, a loss and a penalty are functions of their tensors.
 
-Only such code may be batched, traced, fused or run on threads, which changes how often and when
-Python calls it. It may draw from PyTorch's global generator. The argument has three steps:
+Only such code may be batched, traced, captured, fused or run on threads, which changes how often
+and when Python calls it. It may draw from PyTorch's global generator. The argument has three steps:
 
 1. `bytecode` lists what each function reads and writes. It knows no instruction that assigns an
    attribute or a global variable, or that catches an exception.
@@ -51,9 +51,12 @@ class Proof:
         return self.holds and other.holds and self._watch.reads_same(other._watch)
 
 
-def prove(*code: object) -> Proof:
-    """Try to prove that calling these modules and functions keeps no state. The model is first."""
+def prove(*code: object, allows_autocast: bool = False) -> Proof:
+    """Try to prove that calling these modules and functions keeps no state. The model is first.
+
+    A CUDA graph `allows_autocast`, since it replays the casts. Batching would round differently.
+    """
     try:
-        return Proof(None, Reach(code).watch)
+        return Proof(None, Reach(code, allows_autocast=allows_autocast).watch)
     except Unproved as error:
         return Proof(str(error))

@@ -171,6 +171,13 @@ def is_function(value: object) -> bool:
     return id(value) in _functions() or (isinstance(value, type) and is_stock(value))
 
 
+def is_autocast(value: object) -> bool:
+    """Return whether `value` is `autocast`, an instance of it, or a function that queries it."""
+    classes = (torch.autocast, torch.cuda.amp.autocast, torch.cpu.amp.autocast)
+    queries = (torch.is_autocast_enabled, torch.get_autocast_dtype)
+    return type(value) in classes or any(value is each for each in (*classes, *queries))
+
+
 def is_attribute(name: str) -> bool:
     """Return whether this attribute of a tensor, a container or a constant is known."""
     is_operation = hasattr(Tensor, name) and is_function(vars(torch).get(name.removesuffix("_")))

@@ -53,7 +53,8 @@ class Reach:
     Each method takes the `place` of the code that reaches a value, for the error.
     """
 
-    def __init__(self, code: Sequence[object]) -> None:
+    def __init__(self, code: Sequence[object], *, allows_autocast: bool = False) -> None:
+        self._allows_autocast = allows_autocast
         self.watch = Watch()
         parameters = code[0].parameters() if code and isinstance(code[0], nn.Module) else ()
         self._trained = {id(p) for p in parameters if p.requires_grad}
@@ -99,7 +100,7 @@ class Reach:
         self.watch.record(value, is_trained=id(value) in self._trained)
         if isinstance(value, known.CONSTANTS) or value is _MISSING or value is _UNKNOWN:
             return
-        if not self._is_new(value):
+        if not self._is_new(value) or (self._allows_autocast and known.is_autocast(value)):
             return
         if known.is_function(value):
             self._note_operation(getattr(value, "__name__", ""), place)
@@ -213,6 +214,8 @@ class Reach:
             self._note_operation(type(receiver).__name__, place)
         elif not isinstance(function, FunctionType):
             raise Unproved(f"a method of {type(receiver).__name__}", place)
+        elif self._allows_autocast and function.__globals__ is vars(torch.amp.autocast_mode):
+            self._visit_function(vars(function).get("__wrapped__"), receiver, place)  # Decorated.
         elif known.is_stock(function):
             if function.__name__ not in known.LAYER_METHODS:
                 raise Unproved(f"`.{function.__name__}`", place)

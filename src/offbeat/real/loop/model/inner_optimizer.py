@@ -154,8 +154,9 @@ class InnerOptimizer(MixedPrecisionOptimizer):
             self.separate()
         super().step(gradient, scale)
 
-    def _gradient_of(self, index: int, tensor: Tensor) -> Tensor | None:
-        gradient = None if index in self._missing else super()._gradient_of(index, tensor)
-        if gradient is not None and self._tensors[index] in self._sparse:
-            return to_sparse(gradient)
-        return gradient
+    def _skipped(self, gradients: Sequence[Tensor]) -> Collection[int]:
+        return self._missing
+
+    def _gradient_of(self, index: int, tensor: Tensor) -> Tensor:
+        gradient = super()._gradient_of(index, tensor)
+        return to_sparse(gradient) if self._tensors[index] in self._sparse else gradient

@@ -1,0 +1,88 @@
+"""What the runs of a comparison or sweep keep on an accelerator for each other."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+
+from ..problems import Data, Problem, Samples
+from ..util.callers import set_context_var
+from .graphs.lanes import Lanes
+from .proof import Proof
+
+
+class KeptLanes(NamedTuple):
+    """Lanes, with the proofs of the model and of `augment`, and what else they depend on."""
+
+    lanes: Lanes
+    proof: Proof | None
+    augment: Proof | None
+    key: object
+
+
+class DeviceReuse:
+    """The uploaded data and the lanes of the latest run. Without `is_shared`, it keeps nothing."""
+
+    def __init__(self, *, is_shared: bool) -> None:
+        self._is_shared = is_shared
+        self._problem: Problem | None = None
+        self._splits: list[tuple[Samples, str, Samples]] = []
+        """Each split, a device, and the split on that device."""
+        self._lanes: KeptLanes | None = None
+
+    def data_of(self, problem: Problem, device: str) -> Data:
+        """Return a problem's data on a device, and free what was kept for other problems."""
+        data = problem.data()
+        if problem is not self._problem:
+            self.close()
+        if not self._is_shared or torch.device(device).type == "cpu" or data.train.sequential:
+            return data.to(device)
+        self._problem = problem
+        splits = data.train, data.validation, data.test
+        self._splits = [
+            entry
+            for entry in self._splits
+            if entry[1] == device and any(entry[0] is split for split in splits)
+        ]
+        train, validation, test = (self._moved(split, device) for split in splits)
+        return replace(data, train=train, validation=validation, test=test)
+
+    def _moved(self, split: Samples, device: str) -> Samples:
+        for original, _, moved in self._splits:
+            if original is split:
+                return moved
+        moved = split.to(device)
+        self._splits.append((split, device, moved))
+        return moved
+
+    def keep(self, lanes: KeptLanes) -> None:
+        """Take over the lanes of a run that has ended."""
+        self.close()
+        self._lanes = lanes
+        if not self._is_shared:
+            self.close()
+
+    def take(self) -> KeptLanes | None:
+        lanes, self._lanes = self._lanes, None
+        return lanes
+
+    def close(self) -> None:
+        kept = self.take()
+        if kept is not None:
+            kept.lanes.close()
+
+
+REUSE = ContextVar[DeviceReuse | None]("reuse", default=None)
+"""That of the runs that this thread is executing."""
+
+
+@contextmanager
+def reusing_device() -> Generator[None]:
+    """Let the runs in the block share their data and lanes."""
+    with closing(DeviceReuse(is_shared=True)) as reuse, set_context_var(REUSE, reuse):
+        yield

@@ -1,0 +1,365 @@
+"""Gradients as graphs, on the stand-in device or on CUDA.
+
+`test_stand_in.py` runs these tests on the former. For the latter, pass this file to pytest.
+"""
+
+import os
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import Subset, TensorDataset
+
+import offbeat
+from offbeat import Budget, Cluster, Fault, methods
+from offbeat.problems import crop_and_flip
+from offbeat.simulator import graph_backend
+from offbeat.training.graphs import lanes
+from tests.support.layers import (
+    CLASSES,
+    FEATURES,
+    IMAGES,
+    PROBLEMS,
+    SEQUENCES,
+    Recurrent,
+    around,
+    case,
+    flattened,
+    lenet,
+)
+
+IS_EMULATED = "OFFBEAT_STAND_IN" in os.environ
+if IS_EMULATED:
+    from tests.accelerators.stand_in import DEVICE
+else:
+    DEVICE = "cuda"
+PAIRS = TensorDataset(FEATURES, CLASSES)
+SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.5, weight_decay=0.01)
+SETTINGS = {"cluster": Cluster(workers=4), "optimizer": SGD, "device": DEVICE}
+
+
+@pytest.fixture(autouse=True)
+def counts(monkeypatch):
+    """Count what lanes do. Every test must close those that it captures."""
+    counts = {"capture": 0, "start": 0, "close": 0}
+
+    def counted(name, method):
+        def call(*arguments):
+            counts[name] += 1
+            return method(*arguments)
+
+        return call
+
+    for name in counts:
+        monkeypatch.setattr(lanes.Lane, name, counted(name, getattr(lanes.Lane, name)))
+    monkeypatch.setattr(graph_backend, "GRADIENTS_PER_LANE", 1)
+    yield counts
+    assert counts["capture"] == counts["close"]
+
+
+def simulate(problem, method=methods.AsyncSGD(), gradients=16, **settings):  # noqa: B008
+    defaults = SETTINGS | {"budget": Budget(samples=6 * gradients), "evaluate_every": 48}
+    return offbeat.simulate(method, problem, **defaults | settings)
+
+
+def assert_same(run, expected):
+    assert run.error == expected.error
+    assert torch.equal(run.vector, expected.vector)
+    assert run.metrics == expected.metrics
+    assert run.trace.gradients["loss"].tobytes() == expected.trace.gradients["loss"].tobytes()
+
+
+def assert_serial_results(problem, backend="graph", reason="", **settings):
+    run = simulate(problem, **settings)
+    assert (run.resolved["evaluator"], reason in run.reasons["evaluator"]) == (backend, True), (
+        run.reasons
+    )
+    assert_same(run, simulate(problem, **settings | {"evaluator": "serial"}))
+    return run
+
+
+def dropout():
+    return around(nn.BatchNorm1d(6), nn.Dropout(0.3))
+
+
+@pytest.mark.parametrize("name", [name for name in PROBLEMS if name != "GRU" or not IS_EMULATED])
+def test_common_layers(name, counts):
+    if name == "normalized images" and not IS_EMULATED:
+        pytest.skip("adaptive pooling has no deterministic kernel")
+    assert_serial_results(PROBLEMS[name], reason="4 streams")
+    assert counts["start"] >= 16 + 4
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize(
+    "method", [methods.AllReduceSGD(), methods.LocalSGD(local_steps=2), methods.ADPSGD()]
+)
+def test_dropout_and_batch_norm_do_not_depend_on_the_number_of_lanes(method, count, monkeypatch):
+    monkeypatch.setattr(graph_backend, "MAX_LANES", count)
+    assert_serial_results(case(dropout), reason=f"{count} stream", method=method)
+
+
+def test_attention_with_dropout():
+    layer = partial(nn.TransformerEncoderLayer, 16, 2, 8, batch_first=True)
+    problem = case(lambda: flattened(nn.Linear(6, 16), layer(), features=64), SEQUENCES)
+    assert_serial_results(problem, optimizer=partial(torch.optim.AdamW, lr=0.01))
+
+
+def jitter(inputs, targets):
+    return inputs.add_(torch.randn_like(inputs)), targets
+
+
+def jitter_on_cpu(inputs, targets):
+    return inputs + torch.randn(()), targets
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"train": PAIRS},
+        {"train": Subset(PAIRS, range(-24, 0))},
+        {"train": list(zip(FEATURES, CLASSES, strict=True))},
+        {"train": [{"input": x, "label": y} for x, y in zip(FEATURES, CLASSES, strict=True)]},
+        {"augment": jitter},
+        {"augment": jitter_on_cpu},
+        {"train": list(zip(FEATURES, CLASSES, strict=True)), "augment": jitter},
+    ],
+)
+def test_every_kind_of_data_is_computed_on_lanes(fields, counts):
+    assert_serial_results(replace(case(dropout), **fields))
+    assert counts["start"] >= 16 + 4
+
+
+def test_the_built_in_augmentation():
+    assert_serial_results(replace(case(lenet, IMAGES), augment=crop_and_flip))
+
+
+@pytest.mark.parametrize(("augment", "is_captured"), [(jitter, True), (jitter_on_cpu, False)])
+def test_only_an_augment_that_draws_on_the_device_is_captured(augment, is_captured, monkeypatch):
+    captured, capture = [], lanes.Lane.capture
+
+    def record(lane, serial, inputs):
+        captured.append(inputs.augment is augment)
+        capture(lane, serial, inputs)
+
+    monkeypatch.setattr(lanes.Lane, "capture", record)
+    simulate(replace(case(dropout), augment=augment))
+    assert captured == [is_captured] * 4
+
+
+class Mean(nn.Linear):
+    def forward(self, inputs):
+        return super().forward(inputs).mean(dim=1)
+
+
+def test_batches_of_other_shapes_run_eagerly(counts):
+    def collate(samples):
+        inputs, targets = torch.utils.data.default_collate(samples)
+        return inputs[:, : 2 + int(targets[0] == 0)], targets
+
+    data = TensorDataset(SEQUENCES, CLASSES)
+    problem = replace(case(partial(Mean, 6, 3), SEQUENCES), train=data, collate_fn=collate)
+    assert_serial_results(problem, gradients=32)
+    assert 4 < counts["start"] < 32 + 4
+
+
+class Autocast(nn.Linear):
+    def forward(self, inputs):
+        with torch.autocast(inputs.device.type, dtype=torch.bfloat16):
+            return super().forward(inputs).float()
+
+
+class Decorated(nn.Linear):
+    @torch.autocast(DEVICE, dtype=torch.float16)
+    def forward(self, inputs):
+        return super().forward(inputs).float()
+
+
+@pytest.mark.parametrize("layer", [Autocast, Decorated])
+def test_autocast_in_forward_is_accepted_only_for_graphs(layer):
+    problem = case(partial(layer, 6, 3))
+    assert_serial_results(problem)
+    assert simulate(problem, device="cpu").resolved["evaluator"] == "serial"
+
+
+def test_a_16_bit_model_in_a_wider_vector():
+    problem = case(lambda: around().bfloat16(), FEATURES.bfloat16())
+    assert_serial_results(problem, method=methods.LocalSGD(local_steps=2))
+
+
+def test_unused_parameters_do_not_decay():
+    def model():
+        module = nn.Linear(6, 3)
+        module.unused = nn.Parameter(torch.ones(2))
+        return module
+
+    assert assert_serial_results(case(model)).parameters["unused"].tolist() == [1, 1]
+
+
+class LayerDrop(nn.Linear):
+    def forward(self, inputs):
+        return super().forward(inputs) * (2 if torch.rand(1) < 0.5 else 1)
+
+
+class Reads(nn.Linear):
+    def forward(self, inputs):
+        return F.dropout(super().forward(inputs)) / inputs.abs().max().item()
+
+
+class Counts(nn.Linear):
+    calls = 0
+
+    def forward(self, inputs):
+        self.calls += 1
+        return super().forward(inputs) / self.calls
+
+
+def recurrent_dropout():
+    return Recurrent(partial(nn.RNN, num_layers=2, dropout=0.5))
+
+
+@pytest.mark.parametrize("evaluator", ["auto", "graph"])
+@pytest.mark.parametrize(
+    ("problem", "reason"),
+    [
+        (case(partial(LayerDrop, 6, 3)), "draws random numbers on the CPU"),
+        (case(partial(Reads, 6, 3)), "reads or sends a tensor's values (lanes.py, line"),
+        (case(partial(Counts, 6, 3)), "keeps state"),
+        (case(recurrent_dropout, SEQUENCES), "recurrent layer's dropout"),
+    ],
+)
+def test_code_that_a_graph_would_change_is_never_captured(problem, reason, evaluator, counts):
+    run = assert_serial_results(problem, "serial", reason.partition(" (")[0], evaluator=evaluator)
+    assert any("serial replaced graph" in note for note in run.notes) == (evaluator == "graph")
+    assert counts["capture"] == 0
+
+
+def test_a_failed_capture_continues_serially_and_leaves_the_device_usable(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(lanes, "warm_up", lambda *_: None)
+        assert_serial_results(case(partial(Reads, 6, 3)), "serial")
+    assert_serial_results(case(dropout))
+
+
+def hooked():
+    model = dropout()
+    model.register_forward_hook(lambda module, inputs, outputs: outputs * 2)
+    return model
+
+
+def test_selecting_graphs_needs_no_proof():
+    assert_serial_results(case(hooked), "serial", "not proved stateless: a hook")
+    assert_serial_results(case(hooked), evaluator="graph")
+
+
+@pytest.mark.parametrize(("good", "backend"), [(0, "serial"), (2, "graph")])
+@pytest.mark.parametrize("fault", ["differs", "memory is short"])
+def test_a_lane_that_differs_or_does_not_fit_is_not_used(fault, good, backend, monkeypatch, counts):
+    capture = lanes.Lane.capture
+
+    def faulty(lane, *arguments):
+        capture(lane, *arguments)
+        if counts["capture"] > good and fault == "differs":
+            lane._outputs[0] = torch.zeros_like(lane._outputs[0])
+        elif counts["capture"] > good:
+            raise torch.OutOfMemoryError
+
+    monkeypatch.setattr(lanes.Lane, "capture", faulty)
+    run = assert_serial_results(case(dropout), backend, fault)
+    assert run.reasons["evaluator"].startswith("2 streams") == bool(good)
+
+
+@pytest.mark.parametrize(("free", "expected"), [(50_000, "2 streams, since memory"), (19_000, "m")])
+def test_lanes_take_at_most_half_of_the_free_memory(free, expected, monkeypatch, counts):
+    monkeypatch.setattr(lanes, "free_bytes", lambda device: free - 10_000 * counts["capture"])
+    assert simulate(case(dropout)).reasons["evaluator"].startswith(expected)
+
+
+@pytest.mark.parametrize("kind", ["number", "tensor"])
+@pytest.mark.parametrize(("reader", "backend"), [("loss", "serial"), ("augment", "graph")])
+def test_a_value_that_a_callback_changes_takes_effect(reader, backend, kind, monkeypatch):
+    monkeypatch.setattr(graph_backend, "RECAPTURE_AFTER", 3)
+
+    def trained(evaluator, change=True):
+        scale = 1.0 if kind == "number" else torch.ones((), device=DEVICE)
+
+        def anneal(row):
+            nonlocal scale
+            if row.samples and change:
+                scale *= 0.5
+
+        fields = {
+            "loss": {"loss_function": lambda outputs, y: scale * F.cross_entropy(outputs, y)},
+            "augment": {"augment": lambda x, y: (x + scale * torch.randn_like(x), y)},
+        }
+        problem = replace(case(dropout), **fields[reader])
+        return simulate(problem, gradients=24, evaluator=evaluator, progress=anneal)
+
+    run = trained("auto")
+    assert run.resolved["evaluator"] == backend
+    assert_same(run, trained("serial"))
+    assert not torch.equal(run.vector, trained("auto", change=False).vector)
+
+
+class Langevin(torch.optim.SGD):
+    def step(self):
+        super().step()
+        for parameter in self.param_groups[0]["params"]:
+            noise = torch.randn_like(parameter) + torch.randn(()).item()
+            parameter.data.add_(noise, alpha=0.01)
+
+
+def test_global_generators_are_left_as_the_serial_backend_leaves_them():
+    module = torch.get_device_module(DEVICE)
+    before = module.get_rng_state(DEVICE)
+    problem = replace(case(dropout), augment=jitter)
+    assert_serial_results(problem, optimizer=partial(Langevin, lr=0.01))
+    assert torch.equal(module.get_rng_state(DEVICE), before)
+
+
+def test_a_divergence_and_a_crash_end_as_under_the_serial_backend():
+    regression = replace(PROBLEMS["regression"], loss_function=F.mse_loss)
+    diverging = partial(simulate, regression, optimizer=partial(torch.optim.SGD, lr=1e6))
+    assert "diverged" in diverging().error == diverging(evaluator="serial").error
+    cluster = Cluster(workers=4, faults=(Fault(kind="crash", rank=1, at=0.015),))
+    assert "node 1 departed" in assert_serial_results(case(dropout), cluster=cluster).notes[0]
+
+
+def test_a_resumed_run_equals_the_uninterrupted_one(tmp_path):
+    problem = replace(case(dropout), augment=jitter)
+    settings = {"optimizer": partial(Langevin, lr=0.01)}
+    saving = {"directory": tmp_path, "checkpoint": 1e-6, "resume": True}
+    simulate(problem, gradients=24, **settings, **saving)
+    longer = simulate(problem, gradients=40, **settings, **saving)
+    assert longer.resolved["evaluator"] == "graph"
+    assert_same(longer, simulate(problem, gradients=40, evaluator="serial", **settings))
+    assert offbeat.load_run(tmp_path).reasons == longer.reasons
+
+
+def test_a_live_simulation_computes_nothing_ahead(counts):
+    live = offbeat.LiveSimulation(
+        methods.AsyncSGD(), case(dropout), budget=Budget(samples=96), evaluate_every=48, **SETTINGS
+    )
+    assert len(list(live)) == 16
+    assert counts["capture"] == 0
+    assert_same(live.result(), simulate(case(dropout)))
+
+
+def with_random_buffer():
+    model = around(nn.Dropout(0.3))
+    model[0].bias.requires_grad_(False)
+    return model
+
+
+@pytest.mark.parametrize(("model", "captures"), [(dropout, 4), (with_random_buffer, 8)])
+def test_trials_share_data_and_lanes_unless_their_models_differ(model, captures, counts):
+    problem = replace(case(model), train=PAIRS, augment=jitter)
+    over = {"seed": [0, 1], "optimizer.lr": [0.01, 0.1]}
+    sweep = partial(offbeat.run_sweep, methods.AsyncSGD(), problem, over, **SETTINGS)
+    rows = sweep(budget=Budget(samples=96))
+    assert counts["capture"] == captures
+    expected = sweep(budget=Budget(samples=96), evaluator="serial")
+    assert [row.loss for row in rows] == [row.loss for row in expected]
