@@ -21,7 +21,7 @@ NOT_STORED = {
     "simulation": "experiment method setup matrix gradients inputs on_departure scheduler trace "
     "clock metrics costs post meetings fault_schedule replicas _shared _all_reduce _initial "
     "_is_large _priced _experiments _should_stop _stacked _running _histories _losses _reductions "
-    "_on_demand _overlap _budget _evaluations _result equal_workers cluster",
+    "_on_demand _overlap _budget _evaluations _result equal_workers cluster _gpu_hint",
     "_budget": "_batch_size _min_workers _allowed _whole_quota _drops_unfinished _counts_completed "
     "_drops_in_transit",
     "_evaluations": "progress tracker _simulation _budget _on_demand",

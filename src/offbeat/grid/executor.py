@@ -18,6 +18,7 @@ from typing import Any, Self
 from ..experiments.identity.inputs import paths_of
 from ..problems.fetch import FAILED_DOWNLOADS
 from ..replicas import group_experiments
+from ..simulator.default_device import GpuHint
 from ..system.forks import exit_if_importing_main
 from ..training.device_reuse import reusing_device
 from ..util.arguments import quoted
@@ -88,6 +89,7 @@ class Executor:
         self._jobs = 0
         """The number of processes, which is chosen for the first tasks that run."""
         self._memory = JobMemory()
+        self._gpu_hint = GpuHint()
 
     def __enter__(self) -> Self:
         self._downloads_token = FAILED_DOWNLOADS.set(FAILED_DOWNLOADS.get({}))
@@ -169,8 +171,11 @@ class Executor:
         if self.execution.jobs == -1 and self.execution.backend == "local" and not is_exclusive:
             self._fit_in_memory(batches)
         submit = run_here if is_exclusive else self._submit
+        expected = self.computed + len(missing)
         for batch, results in submit(batches):
             self.computed += len(results)
+            for experiment in batch.experiments[:1]:
+                self._gpu_hint.update(experiment, self.computed / expected)
             yield from batch.paired(results)
 
     def _fit_in_memory(self, batches: Sequence[Batch]) -> None:

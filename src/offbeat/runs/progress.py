@@ -31,7 +31,9 @@ def with_progress(
     with progress_bar(label, transient=transient, automatic=progress is None) as show:
         if show is None:
             return train(None)
-        run = train(lambda row: show(_fraction(experiment, row.samples, row.seconds), _text(row)))
+        run = train(
+            lambda row: show(budget_fraction(experiment, row.samples, row.seconds), _text(row))
+        )
         if run.metrics and run.stop not in ("error", "interrupted"):
             # Fill the bar, because the last whole minibatch may fall short of the budget.
             show(1, _text(run.metrics[-1]))
@@ -51,14 +53,15 @@ def logging_progress(
     def text() -> str:
         gradients, seconds = position()
         samples = gradients * experiment.batch_size
-        done = f"{_fraction(experiment, samples, seconds):.1%} of the budget, {samples:,} samples"
+        fraction = budget_fraction(experiment, samples, seconds)
+        done = f"{fraction:.1%} of the budget, {samples:,} samples"
         latest = [f"evaluated at {row.samples:,} samples: {_text(row)}" for row in metrics[-1:]]
         return "; ".join([done, *latest])
 
     return progress_lines(text) if LOGS_PROGRESS.get() else nullcontext()
 
 
-def _fraction(experiment: Experiment, samples: int, seconds: float) -> float:
+def budget_fraction(experiment: Experiment, samples: int, seconds: float) -> float:
     of_samples = samples / (experiment.sample_budget or math.inf)
     return min(1.0, max(of_samples, seconds / (experiment.budget.seconds or math.inf)))
 

@@ -35,7 +35,7 @@ class SharedSettings(TypedDict, total=False):
     evaluate_on: Literal["validation", "test"]
     evaluator: Literal["auto", "serial", "vmap", "pool", "graph"]
     threads: int
-    device: str | torch.device
+    device: str | torch.device | None
     inject: bool
     evaluate_train: int | None
     full_batch: bool
@@ -102,6 +102,8 @@ def build_experiment(caller: str, base: Experiment | None = None, /, **given: An
             base = Experiment(**default_parts() | fields)
         elif base._is_saved:  # The call starts new work.
             settings["_is_saved"] = False
+        if base._ignores_gpu and given.get("device") is not None:
+            settings["_ignores_gpu"] = False
         return replaced(base, settings) if settings else base
     except ValueError as error:
         error.args = (f"{caller}: {error}",)

@@ -13,6 +13,7 @@ from ..cluster.units import format_seconds
 from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import is_own_problem
 from ..problems import CSV, CausalLM, ImageFolder, Problem, call_model
+from ..problems.batch import to_device
 from ..problems.datasets import private_copy
 from ..python_state.instances import leaving_no_state
 from ..tensors.fast_paths import gradients
@@ -71,8 +72,8 @@ def _measure(experiment: Experiment) -> float:
             plain=True
         )
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        train = private_copy(problem.data().train).to(experiment.device)
-        inputs, targets = next(train.batches(experiment.batch_size))
+        batch = next(private_copy(problem.data().train).batches(experiment.batch_size))
+        inputs, targets = to_device(batch, experiment.device)
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
             with leaving_no_state(problem, module, device):
                 began = time.perf_counter()

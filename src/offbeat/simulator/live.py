@@ -25,6 +25,7 @@ from ..util.call_syntax import require_keywords
 from ..util.errors import RunError
 from ..util.notices import say
 from .building import SharedSettings, experiment_of_call, has_experiment
+from .default_device import with_default_device
 from .default_rate import with_stable_learning_rate
 from .gradient_time import note_gradient_time
 from .isolation import RunGenerators
@@ -77,8 +78,11 @@ class LiveSimulation:
         with plain_modes(self._dtype):
             if has_experiment(method, problem):
                 say_inherited_rule([experiment], settings)
-            elif settings.get("optimizer") is None:
-                experiment = with_stable_learning_rate(experiment)
+            else:
+                if settings.get("device") is None:
+                    (experiment,) = with_default_device([experiment], None)
+                if settings.get("optimizer") is None:
+                    experiment = with_stable_learning_rate(experiment)
             self._simulation = ObservedSimulation(experiment)
         self._generators = RunGenerators(experiment.seed, torch.device(experiment.device))
         # Collecting this generator closes it, which ends the simulation's processes and threads.

@@ -31,6 +31,7 @@ from ..engine.tasks import Task
 from ..experiments.experiment import Experiment
 from ..experiments.model_state import copy_state
 from ..experiments.stops import Stop
+from ..runs.progress import budget_fraction
 from ..runs.run import Metrics, Run
 from ..system.garbage import collecting_every
 from ..tensors.missing import MARKS
@@ -46,6 +47,7 @@ from ..util.callers import set_context_var
 from ..util.devices import using_threads
 from ..util.errors import RunError, user_traceback
 from .budget import FINAL_STOPS, GradientBudget
+from .default_device import GpuHint
 from .delivery import Post
 from .equal_workers import EqualWorkers, has_equal_workers, require_shareable
 from .evaluations import Evaluations
@@ -138,6 +140,7 @@ class Simulation(Executor):
         self.inputs: Inputs | None = None
         """The recorder while a checkpoint is taken, or the replay while one is loaded."""
         self._initial = initial
+        self._gpu_hint = GpuHint() if experiment._ignores_gpu else None
         self._budget = GradientBudget(experiment)
         self._wakes = 0
         """The number of sleeps that have ended since a gradient was last begun."""
@@ -622,6 +625,9 @@ class Simulation(Executor):
             require_finite(job, rank, request.step, now / SECOND, train, parameters)
         self._budget.completed += 1
         self.last_gradient = now
+        if self._gpu_hint is not None:
+            fraction = budget_fraction(self.experiment, self._budget.samples, now / SECOND)
+            self._gpu_hint.update(self.experiment, fraction)
         self._record_gradient(rank, began, job.loss)
         task.node.catch_up(number)
         gradient = Gradient(self.setup.gradient_of(job), request.versions, job.loss)

@@ -109,6 +109,7 @@ current_autograd_node = _find("torch._C:_current_autograd_node")
 disable_dynamo = _find("torch._compile:_disable_dynamo", torch.compiler.disable)
 without_subclass_overrides = _find("torch._C:DisableTorchFunctionSubclass")
 with_subclass_overrides = _find("torch._C:_EnableTorchFunction")
+count_gpus_with_nvml = _find("torch.cuda:_device_count_nvml", lambda: 0)
 fused_sgd = _find("torch:_fused_sgd_", None)
 
 _MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")

@@ -70,6 +70,11 @@ class Arguments:
         return any(f"{key}.".startswith(f"{name}.") for key, _ in self.options)
 
     @property
+    def sets_device(self) -> bool:
+        """Whether an option or a file sets the device."""
+        return self.sets("device") or any("device" in file for file in self.files)
+
+    @property
     def sets_gradient_time(self) -> bool:
         """Whether an option or a file sets `cluster.compute.seconds`, also within a call."""
         options = (
