@@ -12,6 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import Subset, TensorDataset
+from torchvision import transforms
 
 import offbeat
 from offbeat import Budget, Cluster, Fault, methods
@@ -30,6 +31,7 @@ from tests.support.layers import (
     flattened,
     lenet,
 )
+from tests.support.stock_images import OneByOne, stock_dataset
 
 IS_EMULATED = "OFFBEAT_STAND_IN" in os.environ
 if IS_EMULATED:
@@ -135,6 +137,28 @@ def test_every_kind_of_data_is_computed_on_lanes(fields, counts):
 
 def test_the_built_in_augmentation():
     assert_serial_results(replace(case(lenet, IMAGES), augment=crop_and_flip))
+
+
+def test_a_stock_dataset_is_transformed_in_the_graph_and_may_be_edited(monkeypatch, counts):
+    monkeypatch.setattr(graph_backend, "RECAPTURE_AFTER", 3)
+
+    def trained(wrap, evaluator):
+        flip, to_tensor = transforms.RandomHorizontalFlip(), transforms.ToTensor()
+        steps = [transforms.RandomCrop(8, 2), flip, to_tensor, transforms.Normalize(0.4, 0.3)]
+        dataset = stock_dataset(transforms.Compose(steps))
+
+        def edit(row):
+            if row.samples == 48:
+                flip.p, dataset.targets[:32] = 0.9, [0] * 32
+
+        model = partial(flattened, features=192)
+        problem = replace(case(model), train=wrap(dataset), test=stock_dataset(to_tensor))
+        return simulate(problem, gradients=24, evaluator=evaluator, progress=edit)
+
+    run = trained(lambda dataset: dataset, "auto")
+    assert run.reasons == {"evaluator": "4 streams", "data": "transformed in batches"}
+    assert counts["capture"] == 8
+    assert_same(run, trained(OneByOne, "serial"))
 
 
 @pytest.mark.parametrize(("augment", "is_captured"), [(jitter, True), (jitter_on_cpu, False)])

@@ -94,7 +94,8 @@ class Run:
         traceback: the frames of the user's code that raised `error`, if any. It is not saved.
         notes: warnings and remarks, one line each.
         resolved: the choices made for settings left at "auto", which are saved in their place.
-        reasons: why a simulation has its gradient backend, under "evaluator".
+        reasons: why a simulation has its gradient backend ("evaluator"), and how it read a
+            `Dataset` ("data").
         fused_conv: whether the model ran with fused convolutions, which round differently.
         summary: which workers were slow and how long the others waited. Set only for a script's
             job, which is a run recorded by `distribute` or `offbeat launch`.

@@ -74,6 +74,8 @@ def _device_data(data: Data) -> Iterator[torch.Tensor]:
     for split in (data.train, data.validation, data.test):
         if isinstance(split, DatasetSplit) and split._uploaded is not None:
             yield from split._uploaded.dataset.tensors
+        elif isinstance(split, DatasetSplit) and split._stock and split._stock.tables:
+            yield from (each for each in [split._stock.tables.images] if not each.is_cpu)
         elif isinstance(split, Split):
             yield from (each for each in leaves((split.inputs, split.targets)) if not each.is_cpu)
 

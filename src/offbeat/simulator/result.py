@@ -16,6 +16,7 @@ from ..experiments.identity.input_record import record_code
 from ..experiments.serialization import to_config
 from ..experiments.stops import Stop
 from ..methods.capabilities import is_built_in
+from ..problems.datasets import is_lazy_dataset
 from ..runs.run import Metrics, Run
 from ..training.divergence import nan_loss_notes, rising_loss_notes
 from ..training.schedulers import schedule_length_notes
@@ -91,12 +92,21 @@ class Result:
             traceback=self.traceback,
             notes=self.notes(stop, rows) + nan_loss_notes(trace, error),
             resolved=resolved,
-            reasons={"evaluator": simulation.gradients.reason},
+            reasons=self._reasons(),
             _proof_failure=setup.proof_failure,
             fused_conv=setup.fused_conv,
             _latest=setup.latest,
             inputs=inputs,
         )
+
+    def _reasons(self) -> dict[str, str]:
+        reasons = {"evaluator": self._simulation.gradients.reason}
+        train = self._simulation.setup.data.train
+        if is_lazy_dataset(train):
+            obstacle = train.obstacle_to_batching()
+            singly = f"read sample by sample, since {obstacle}"
+            reasons["data"] = singly if obstacle else "transformed in batches"
+        return reasons
 
     def notes(self, stop: Stop | None, rows: list[Metrics]) -> list[str]:
         """Return the notes of a run that ends now, with the reason `stop` and these metrics."""

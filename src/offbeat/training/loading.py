@@ -21,6 +21,7 @@ from torch import Tensor
 from ..experiments.identity.sent_variables import SentVariables, set_variables, variables_to_send
 from ..problems import Data, Samples
 from ..problems.batch import Batch, send_batch
+from ..problems.datasets import is_lazy_dataset
 from ..problems.seeding import GlobalRandomState
 from ..system.forks import shares_imports
 from ..system.main_script import importing_main
@@ -44,6 +45,8 @@ class BatchLoader:
         train = data.train
         self.processes = min(train.num_workers, 1) if train.sequential else train.num_workers
         """The number of reader processes. If it is 0, do not call `prefetch`."""
+        if self.processes and is_lazy_dataset(train) and not train.obstacle_to_batching():
+            self.processes = 0  # Receiving a batch would take longer than making it.
         self._pool: ProcessPoolExecutor | None = None
         self._folder: tempfile.TemporaryDirectory[str] | None = None
         """Holds the tensors and arrays of spawned readers."""

@@ -7,21 +7,30 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Literal
+
+import torch
 
 from ..cluster import Cluster
 from ..experiments.class_notes import with_class_notes
 from ..experiments.metrics import Metrics
 from ..methods.capabilities import derives_from, parts
-from ..problems import IID, AllData
+from ..problems import IID, AllData, Samples
+from ..problems.batch import are_identical, leaves
+from ..problems.datasets import is_lazy_dataset, private_copy
+from ..problems.seeding import GlobalRandomState
 from ..schedule import _WithWarmup
 from ..util.labels import changed_settings
+from ..util.notices import Printed, say_once
 from ..util.numeric import unexpected_fractions
 from .experiment_setup import ExperimentSetup
 from .schedulers import unfit_schedule
 
 Links = Literal["equal", "unequal", "real"]
 """The workers' links in a simulation, or "real" in a real run, which ignores those settings."""
+CHECKED_SAMPLES = 16
+"""The number of evaluated samples that are read twice to detect randomness."""
 SERVER_IMBALANCE = 1.5
 """The multiple of an equal share of the parameters above which a server gets a note."""
 
@@ -33,6 +42,7 @@ def setting_notes(
     notes = list(_server_notes(setup, simulated=links != "real"))
     if rows and stop not in ("error", "interrupted"):
         notes += _schedule_unit_notes(setup.experiment.method, setup)
+        notes += _random_evaluation_notes(setup)
     for method in parts(setup.experiment.method):
         notes += _link_notes(method, setup.experiment.cluster, links)
         notes += _unused_data_notes(method, setup, links)
@@ -41,6 +51,32 @@ def setting_notes(
         if rows and stop not in ("error", "interrupted"):
             notes += _averaging_notes(method, rows[-1])
     return with_class_notes(notes, setup.experiment, setup.schedule)
+
+
+def _random_evaluation_notes(setup: ExperimentSetup) -> Iterator[str]:
+    """Print these at once, since nobody reads the notes of the trials that hold samples out."""
+    experiment = setup.experiment
+    for name in ("validation", "test"):
+        is_evaluated = name == experiment.evaluate_on or name in experiment.track
+        if is_evaluated and _is_random(getattr(setup.data, name)):
+            text = (
+                f"the {name} samples change at every read, so the metrics are of augmented data; "
+                f"pass a `{name}` dataset without random transforms, or move these to `augment`"
+            )
+            say_once(text)
+            yield Printed(text)
+
+
+def _is_random(split: Samples) -> bool:
+    """Return whether a dataset's samples differ between reads. A `collate_fn` may mask them."""
+    if not is_lazy_dataset(split) or split.collate_fn is not None:
+        return False
+    few = private_copy(split).sample(CHECKED_SAMPLES)
+    with suppress(Exception), GlobalRandomState(0).active():  # Some objects cannot be compared.
+        first, second = (leaves(few.batch(torch.arange(len(few)))) for _ in range(2))
+        pairs = zip(first, second, strict=True)
+        return not all(are_identical(*pair) for pair in pairs if torch.is_tensor(pair[0]))
+    return False
 
 
 def _schedule_unit_notes(method: Any, setup: ExperimentSetup) -> Iterator[str]:

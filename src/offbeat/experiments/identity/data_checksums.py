@@ -8,11 +8,14 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
@@ -25,11 +28,14 @@ from ...problems.datasets import (
     _resolve_subsets,
     _select,
 )
+from ...system.cores import available_cores
 from ...util.devices import using_threads
-from .digest import Digester, crc
+from .digest import Digester, crc, digest_of_rows
 
 MAX_ROWS, MAX_BYTES = 4096, 1 << 18
 """The most that is read of one tensor at a time, and so the size of its sample."""
+BLOCKS_PER_TASK = 32
+MAX_THREADS = 8
 MAX_VIEW_BYTES = 1 << 26
 """If the rows of a larger tensor overlap, as sliding windows do, its memory is read instead."""
 
@@ -112,7 +118,24 @@ def _components(data: Any, tensor: Tensor, sampled: bool) -> Iterator[object]:
     row_bytes = max(1, math.prod(shape) * tensor.element_size())
     size = max(1, min(count, MAX_ROWS, MAX_BYTES // row_bytes))
     chosen = np.linspace(0, count - 1, size, dtype=np.int64) if sampled else np.arange(count)
-    for start in range(0, len(chosen), size):
-        _, rows = _resolve_subsets(data, chosen[start : start + size])
-        indices = torch.from_numpy(rows.astype(np.int64)) % len(tensor)  # They may be negative.
-        yield Digester().digest(_select(tensor, indices))
+    _, rows = _resolve_subsets(data, chosen)
+    rows = rows.astype(np.int64) % max(1, len(tensor))  # They may be negative.
+    blocks = [rows[start : start + size] for start in range(0, len(rows), size)]
+    is_plain = type(tensor) is Tensor and tensor.is_cpu and tensor.is_contiguous()
+    if is_plain and len(blocks) > BLOCKS_PER_TASK:
+        yield from _digests_on_threads(tensor, blocks)
+    else:
+        yield from (Digester().digest(_select(tensor, torch.from_numpy(each))) for each in blocks)
+
+
+def _digests_on_threads(tensor: Tensor, blocks: list[NDArray[np.int64]]) -> list[int]:
+    """Return the same checksums in a fraction of the time, which could exceed a run's on a GPU."""
+    memory = tensor.detach().view(-1).view(torch.uint8).numpy().reshape(len(tensor), -1)
+
+    def digests(start: int) -> list[int]:
+        group = blocks[start : start + BLOCKS_PER_TASK]
+        return [digest_of_rows(memory[rows], tensor) for rows in group]
+
+    with ThreadPoolExecutor(min(available_cores(), MAX_THREADS)) as pool:
+        groups = pool.map(digests, range(0, len(blocks), BLOCKS_PER_TASK))
+        return list(chain.from_iterable(groups))
