@@ -141,7 +141,7 @@ class Deterministic(Digits):
         if outputs.requires_grad:
             assert torch.are_deterministic_algorithms_enabled()
             assert not torch.backends.cudnn.benchmark
-            assert not torch.backends.cuda.mem_efficient_sdp_enabled()
+            assert not torch.backends.cuda.cudnn_sdp_enabled()
         return super().loss(outputs, targets)
 
 
@@ -152,7 +152,7 @@ def test_a_simulation_is_deterministic_and_restores_global_state():
         assert simulate(methods.SGD(), problem=Deterministic()).error is None
         assert torch.backends.cudnn.benchmark
     assert not torch.are_deterministic_algorithms_enabled()
-    assert torch.backends.cuda.mem_efficient_sdp_enabled()
+    assert torch.backends.cuda.cudnn_sdp_enabled()
     assert torch.equal(stand_in.generator.get_state(), state)
 
 

@@ -15,19 +15,24 @@ from offbeat.analysis import Settings, analyze
 from offbeat.cli import main
 from offbeat.cli.commands import doctor
 from offbeat.compare.tuning.tasks import FinalRun
+from offbeat.experiments.parsing.config_file import read_settings
 from offbeat.grid.tasks import Outcome
-from offbeat.problems import DataError, DatasetSplit, Split, Supervised, datasets
-from offbeat.simulator import backend_plan
+from offbeat.problems import DataError, DatasetSplit, Split, Supervised, crop_and_flip, datasets
+from offbeat.simulator import backend_plan, default_device, graph_backend
 from offbeat.simulator.backend_plan import choose_backend
 from offbeat.simulator.footprint import model_bytes
+from offbeat.tensors.flat_optimizer import ParameterOptimizer
+from offbeat.tensors.parameters import Layout
 from offbeat.training.experiment_setup import ExperimentSetup
 from offbeat.training.vmap import VmapEvaluator
+from offbeat.util.notices import say_once
 from tests.accelerators import stand_in
 from tests.accelerators.stand_in import DEVICE
 
 X = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)
 PAIRS = TensorDataset(X, Y)
+IMAGES = Split(X.view(-1, 2, 2, 2), Y)
 TRACE = Settings(device=DEVICE, measures=("trace",), probes=2, samples=16)
 
 
@@ -120,8 +125,142 @@ def test_running_out_of_memory_in_a_backend_names_it(monkeypatch):
 
 def test_a_model_that_leaves_its_device_gets_a_note():
     for device in "cpu", DEVICE:
-        run = simulate(lambda: normalized().to(DEVICE), device=device)
+        run = simulate(on_device, device=device)
         assert any(f"set device to {DEVICE}" in note for note in run.notes) == (device == "cpu")
+
+
+def on_device():
+    return normalized().to(DEVICE)
+
+
+def problem_on_device():
+    return simulate(on_device).experiment.problem
+
+
+SHORT = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=64)}
+DOORS = {
+    "simulate": lambda problem, **k: offbeat.simulate(methods.SGD(), problem, resume=True, **k),
+    "sweep": lambda problem, **k: offbeat.run_sweep(methods.SGD(), problem, {"seed": [0]}, **k),
+    "compare": partial(offbeat.compare_methods, [methods.SGD()], tune="none", seeds=[0]),
+}
+
+
+def saved_devices(directory):
+    return {read_settings(path)["device"] for path in directory.rglob("experiment.yaml")}
+
+
+@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize(
+    ("model", "first", "expected"),
+    [
+        (on_device, None, DEVICE),
+        (normalized, None, "cpu"),
+        (on_device, "cpu", "cpu"),
+        (normalized, DEVICE, DEVICE),
+    ],
+)
+def test_an_omitted_device_is_that_of_saved_work_or_the_model(
+    door, model, first, expected, tmp_path
+):
+    problem = simulate(model).experiment.problem
+    DOORS[door](problem, directory=tmp_path, device=first, **SHORT)
+    DOORS[door](problem, directory=tmp_path, **SHORT)
+    assert saved_devices(tmp_path) == {expected}
+
+
+def test_a_checkpoint_keeps_its_device_and_a_live_simulation_follows_the_model(tmp_path):
+    train = partial(DOORS["simulate"], problem_on_device(), directory=tmp_path, checkpoint=1e-6)
+    train(device="cpu", **SHORT)
+    assert train(**SHORT | {"budget": offbeat.Budget(samples=128)}).vector.is_cpu
+    assert not offbeat.LiveSimulation(methods.SGD(), problem_on_device(), **SHORT).parameters.is_cpu
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["simulate --method SGD", "sweep --method SGD --over seed=0", "compare SGD --tune none"],
+)
+def test_commands_follow_the_model(command, tmp_path):
+    options = f"--problem {__name__}.problem_on_device --cluster.workers 2 --budget.samples 64"
+    jobs = [] if "simulate" in command else ["--jobs", "1"]
+    assert main([*command.split(), *options.split(), *jobs, "--out", str(tmp_path / "out")]) == 0
+    assert saved_devices(tmp_path) == {DEVICE}
+
+
+@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize(
+    ("device", "seconds", "hints"), [(None, 0, 1), ("cpu", 0, 0), (None, 1e9, 0)]
+)
+def test_a_long_run_on_the_cpu_says_once_how_to_use_the_gpu(
+    door, device, seconds, hints, monkeypatch, capsys, tmp_path
+):
+    monkeypatch.setattr(default_device, "MIN_MEASURED_SECONDS", 0)
+    monkeypatch.setattr(default_device, "LONG_SECONDS", seconds)
+    say_once.cache_clear()
+    problem = simulate().experiment.problem
+    for name in "ab":
+        DOORS[door](problem, device=device, directory=tmp_path / name, **SHORT)
+    assert capsys.readouterr().err.count(f'to use your GPU, pass device="{DEVICE}"') == hints
+
+
+def waits_per_gradient(method, evaluator, model=None, **fields):
+    def dropout():
+        return nn.Sequential(nn.Flatten(), nn.Dropout(0.1), nn.Linear(8, 3))
+
+    problem = replace(simulate(model or dropout).experiment.problem, **fields)
+    counts = []
+    for gradients in 16, 16, 32:
+        stand_in.synchronizations.value = 0
+        budget = offbeat.Budget(samples=8 * gradients)
+        settings = SHORT | {"budget": budget, "evaluator": evaluator, "device": DEVICE}
+        offbeat.simulate(method, problem, evaluate_every=10**6, **settings)
+        counts.append(stand_in.synchronizations.value)
+    return (counts[2] - counts[1]) / 16
+
+
+@pytest.mark.parametrize("evaluator", ["serial", "graph"])
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        (methods.AsyncSGD(), {}),
+        (methods.LocalSGD(local_steps=2), {"train": list(zip(X, Y, strict=True))}),
+        (methods.DPSGD(), {"train": IMAGES, "test": IMAGES, "augment": crop_and_flip}),
+    ],
+)
+def test_the_host_waits_once_per_gradient(method, fields, evaluator, monkeypatch):
+    monkeypatch.setattr(graph_backend, "MAX_LANES", 1)
+    assert waits_per_gradient(method, evaluator, **fields) == 1
+
+
+def test_missing_gradients_cost_one_more_wait_per_step():
+    assert waits_per_gradient(methods.AsyncSGD(), "serial", with_unused) == 2
+
+
+def test_a_large_model_is_stepped_as_one_tensor():
+    layout = Layout(("a", "b"), ((1 << 19,), (3,)))
+    factory = torch.optim.Adam
+    vector = torch.zeros(layout.size)
+    assert ParameterOptimizer(vector.to(DEVICE), layout, factory).joined
+    assert not ParameterOptimizer(vector, layout, factory).joined
+
+
+class SometimesUnused(nn.Linear):
+    """Only a rare minibatch does without the bias, and not the first ones."""
+
+    def forward(self, inputs):
+        is_rare = (inputs[:, 0] == X[40, 0].item()).any()
+        return F.linear(inputs, self.weight, None if is_rare else self.bias)
+
+
+@pytest.mark.parametrize("evaluator", ["serial", "pool"])
+def test_a_parameter_that_is_unused_only_later_is_skipped_also_after_resuming(evaluator, tmp_path):
+    optimizer = partial(torch.optim.SGD, lr=0.1, momentum=0.9, weight_decay=0.5)
+    train = partial(simulate, partial(SometimesUnused, 8, 3), method=methods.AsyncSGD)
+    train = partial(train, optimizer=optimizer, evaluator=evaluator)
+    saving = {"directory": tmp_path, "checkpoint": 1e-6, "resume": True}
+    train(budget=offbeat.Budget(samples=160), **saving)
+    run = train(budget=offbeat.Budget(samples=320), **saving)
+    expected = train(budget=offbeat.Budget(samples=320), device="cpu")
+    torch.testing.assert_close(run.vector.cpu(), expected.vector)
 
 
 def test_a_comparison_can_send_its_final_run_to_another_process():

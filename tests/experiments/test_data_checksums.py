@@ -97,3 +97,13 @@ def test_sliding_windows_are_read_through_their_memory():
     before = tensor_checksums(problem)
     tokens[-2] = 1
     assert tensor_checksums(problem) != before
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool])
+def test_threads_give_the_checksums_that_saved_runs_have(dtype, monkeypatch):
+    inputs = torch.randn(50, 2, 3).to(dtype)
+    data = Subset(TensorDataset(inputs, torch.arange(50)), range(-20, 21))
+    monkeypatch.setattr("offbeat.experiments.identity.data_checksums.MAX_ROWS", 4)
+    expected = data_checksum(data)
+    monkeypatch.setattr("offbeat.experiments.identity.data_checksums.BLOCKS_PER_TASK", 3)
+    assert data_checksum(data) == expected is not None

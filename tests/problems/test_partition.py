@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 import torch
 from hypothesis import given, settings
@@ -7,11 +9,22 @@ from offbeat.cluster import Cluster
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
 from offbeat.experiments.parsing.config_file import dump_settings
 from offbeat.experiments.serialization import to_config
-from offbeat.methods import LocalSGD
-from offbeat.problems import IID, Batches, ByLabel, Digits, Dirichlet, shard, top_up
+from offbeat.methods import SGD, LocalSGD
+from offbeat.problems import (
+    IID,
+    Batches,
+    ByLabel,
+    Digits,
+    Dirichlet,
+    Split,
+    StreamSplit,
+    shard,
+    top_up,
+)
 from offbeat.problems.partition import even_parts
 from offbeat.testing import simulated, small_experiment
 from offbeat.training.experiment_setup import ExperimentSetup
+from tests.support.layers import PROBLEMS
 
 SEEDS = st.integers(0, 2**64 - 1)
 
@@ -332,3 +345,43 @@ def test_a_minibatch_larger_than_the_shard_is_an_error_that_names_the_worker():
 def test_out_of_range_partition_and_batch_arguments_are_rejected(build, text):
     with pytest.raises(ValueError, match=text):
         build()
+
+
+@pytest.mark.parametrize(
+    ("alpha", "lowest", "highest"), [(1e-6, 0.6, 1), (0.5, 0.25, 0.55), (1e3, 0, 0.15)]
+)
+def test_a_balanced_dirichlet_has_equal_shards_and_keeps_its_skew(alpha, lowest, highest):
+    labels = torch.arange(5003) % 10
+    shards = shard(Dirichlet(alpha=alpha, balanced=True), labels, 16, seed=1)
+    assert sorted(torch.cat(shards).tolist()) == list(range(5003))
+    assert {len(part) for part in shards} == {312, 313}
+    largest_shares = [labels[part].bincount().max() / len(part) for part in shards]
+    assert lowest <= torch.stack(largest_shares).mean() <= highest
+
+
+def reshuffled(train, **settings):
+    problem = replace(PROBLEMS["batch norm"], train=train, batch_size=3)
+    experiment = small_experiment(SGD(), workers=4, problem=problem, partition=IID(reshuffle=True))
+    return ExperimentSetup(replace(experiment, **settings))
+
+
+def test_reshuffling_gives_every_epoch_new_disjoint_shards_with_equally_many_batches():
+    batches = reshuffled(Split(torch.zeros(47, 6), torch.zeros(47).long())).batches
+    assert [worker.per_epoch for worker in batches] == [3] * 4
+
+    def shards(epoch):
+        steps = range(3 * epoch, 3 * epoch + 3)
+        return [{int(k) for step in steps for k in worker.array(step)} for worker in batches]
+
+    epochs = [shards(epoch) for epoch in range(30)]
+    assert all(len(set().union(*epoch)) == 36 for epoch in epochs)
+    assert set().union(*(epoch[0] for epoch in epochs)) == set(range(47))
+    assert shards(0) == epochs[0]
+
+
+def test_reshuffling_refuses_streams_and_full_batches():
+    data = PROBLEMS["batch norm"].train
+    with pytest.raises(ValueError, match="full_batch computes on fixed shards"):
+        reshuffled(data, full_batch=True)
+    with pytest.raises(ValueError, match=r"IID\(reshuffle=True\) needs random access"):
+        reshuffled(StreamSplit(list(zip(data.inputs, data.targets, strict=True))))

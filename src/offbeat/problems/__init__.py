@@ -12,12 +12,12 @@ from offbeat.problems.evaluation import evaluate_model
 from offbeat.problems.images import crop_and_flip
 from offbeat.problems.least_squares import LeastSquares
 from offbeat.problems.libsvm import LIBSVM
+from offbeat.problems.minibatches import Batches
 from offbeat.problems.mnist import MNIST, FashionMNIST
 from offbeat.problems.objective import Objective
 from offbeat.problems.partition import (
     IID,
     AllData,
-    Batches,
     ByGroup,
     ByLabel,
     Dirichlet,

@@ -1,26 +1,22 @@
-"""Partition samples among workers and order them into minibatches.
-
-Both depend only on seeds and sizes, so a worker sees the same batches in every runtime.
-"""
+"""Partition samples among workers, in a way that depends only on seeds and targets."""
 
 import heapq
 import math
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.problems.holdout import are_class_indices
 from offbeat.util.arguments import require_at_least
+from offbeat.util.fields import OMIT_DEFAULT
 from offbeat.util.inherited_settings import InheritsSettings
 from offbeat.util.lazy_list import LazyList
-from offbeat.util.numeric import convert_numbers
+from offbeat.util.numeric import convert_numbers, refuse_text
 from offbeat.util.signatures import signature_of
 
 
@@ -41,7 +37,19 @@ class Partition(InheritsSettings, ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class IID(Partition):
-    """Shuffles the samples and splits them into shards whose sizes differ by at most one."""
+    """Shuffles the samples and splits them into shards whose sizes differ by at most one.
+
+    Args:
+        reshuffle: whether to split the samples anew in each epoch, as `DistributedSampler` does
+            with `set_epoch`. All workers then have equally many minibatches in an epoch.
+    """
+
+    reshuffle: bool = field(default=False, metadata=OMIT_DEFAULT)
+
+    def __post_init__(self) -> None:
+        refuse_text("reshuffle", self.reshuffle)
+        if self.reshuffle and type(self).shards is not IID.shards:
+            raise ValueError(f"reshuffle would ignore the shards() of {type(self).__name__}")
 
     def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:
         order = torch.from_numpy(_generator(seed).permutation(len(targets)))
@@ -68,6 +76,8 @@ class Dirichlet(Partition):
 
     Args:
         alpha: concentration, positive.
+        balanced: whether all workers get equally many samples. Each worker in turn then draws its
+            proportions of the classes, and fills its share from the classes that are left.
 
     Raises:
         ValueError: if `alpha` is not positive and finite.
@@ -77,22 +87,46 @@ class Dirichlet(Partition):
     """
 
     alpha: float = 0.5
+    balanced: bool = field(default=False, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
         convert_numbers(self)
+        refuse_text("balanced", self.balanced)
         if not 0 < self.alpha < math.inf:
             raise ValueError(f"alpha is {self.alpha:g}; it must be positive and finite")
 
     def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:
         generator = _generator(seed)
+        classes = _by_class(self, targets, generator)
+        if self.balanced:
+            return _join_and_shuffle(self._equal_shares(classes, workers, generator), generator)
         parts: list[list[Tensor]] = [[] for _ in range(workers)]
-        for samples in _by_class(self, targets, generator):
+        for samples in classes:
             shares = generator.dirichlet(np.full(workers, self.alpha))
             cuts = np.rint(np.cumsum(shares)[:-1] * len(samples)).astype(np.int64)
             pieces = samples.tensor_split(torch.from_numpy(cuts))
             for part, piece in zip(parts, pieces, strict=True):
                 part.append(piece)
         return _join_and_shuffle(parts, generator)
+
+    def _equal_shares(
+        self, classes: list[Tensor], workers: int, generator: np.random.Generator
+    ) -> list[list[Tensor]]:
+        """Return each worker's piece of each class."""
+        left = np.array([len(samples) for samples in classes])
+        _, sizes = even_parts(torch.cat(classes), workers)
+        counts = np.zeros((workers, len(classes)), dtype=np.int64)
+        for taken, size in zip(counts, sizes, strict=True):
+            # The logarithms of Gamma(alpha) variates, which underflow themselves if alpha is small.
+            logits = np.log(generator.gamma(self.alpha + 1, size=len(classes)))
+            logits -= generator.exponential(size=len(classes)) / self.alpha
+            while taken.sum() < size:
+                shares = torch.from_numpy(np.where(left > 0, logits, -np.inf)).softmax(0).numpy()
+                drawn = np.minimum(generator.multinomial(size - taken.sum(), shares), left)
+                taken += drawn
+                left -= drawn
+        pieces = [samples.split(counts[:, k].tolist()) for k, samples in enumerate(classes)]
+        return [list(part) for part in zip(*pieces, strict=True)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,6 +209,10 @@ class ByGroup(Partition):
         owners = group_of_sample % workers
         # Sort the samples by their worker, and cut the result into one piece per worker.
         return list(owners.argsort(stable=True).split(owners.bincount().tolist()))
+
+
+def reshuffles(partition: Partition) -> bool:
+    return isinstance(partition, IID) and partition.reshuffle
 
 
 def group_numbers(ids: Any, samples: int) -> Tensor:
@@ -282,112 +320,6 @@ def top_up(shards: Sequence[Tensor], least: int) -> tuple[list[Tensor], list[int
             heapq.heappush(donors, (-sizes[donor], donor))
     kept = (part[:size] for part, size in zip(shards, sizes, strict=True))
     return [torch.cat([part, *added]) for part, added in zip(kept, extra, strict=True)], short
-
-
-class Batches:
-    """The minibatches of one worker, indexed by step.
-
-    Each epoch shuffles the shard, seeded by (seed, rank, epoch), and drops the last incomplete
-    batch. Steps can be accessed in any order; the latest permutation is cached.
-
-    Args:
-        shard_indices: the worker's sample indices (n,).
-        batch_size: batch size, at most n.
-        seed: seed for shuffling.
-        rank: the worker's rank.
-
-    Raises:
-        ValueError: if the batch size exceeds the shard size, or an argument is out of range.
-    """
-
-    def __init__(self, shard_indices: Tensor, batch_size: int, seed: int, rank: int) -> None:
-        if batch_size < 1:
-            raise ValueError(f"batch_size must be at least 1, not {batch_size}")
-        if batch_size > len(shard_indices):
-            raise ValueError(
-                f"worker {rank} holds {len(shard_indices)} samples, fewer than batch_size "
-                f"{batch_size}: use a smaller problem.batch_size, fewer workers or more samples"
-            )
-        if rank < 0:
-            raise ValueError(f"rank must not be negative, not {rank}")
-        _check_seed(seed)
-        self._shard = shard_indices.to(torch.int64).numpy()
-        self._batch_size = batch_size
-        self._key = (seed, rank)
-        self._epoch: int | None = None
-        self._order = self._shard
-        self._per_epoch = len(shard_indices) // batch_size
-        self.samples = len(shard_indices)
-
-    @property
-    def per_epoch(self) -> int:
-        """The number of minibatches per epoch."""
-        return self._per_epoch
-
-    def indices(self, step: int) -> Tensor:
-        """Return the sample indices (b,) for `step` >= 0, as a view that must not be modified."""
-        return torch.from_numpy(self.array(step))
-
-    def array(self, step: int) -> NDArray[np.int64]:
-        """Return `indices(step)` as a NumPy array."""
-        epoch, place = divmod(step, self._per_epoch)
-        if epoch != self._epoch:
-            if epoch < 0:
-                raise ValueError("steps are numbered from 0")
-            self._order, self._epoch = _SHUFFLER.shuffled(self._shard, self._key, epoch), epoch
-        start = place * self._batch_size
-        return self._order[start : start + self._batch_size]
-
-
-class _Shuffler(threading.local):
-    """Reuses one Philox generator for all workers, because setting its key and counter is cheap."""
-
-    def __init__(self) -> None:
-        self._bits = np.random.Philox(key=0)
-        self._state: Any = {**self._bits.state, "buffer": (0, 0, 0, 0)}
-        """A template of the generator's state, in which `shuffled` sets the key and counter."""
-        self._shuffle = np.random.Generator(self._bits).shuffle
-
-    def shuffled(
-        self, indices: NDArray[np.int64], key: tuple[int, int], epoch: int
-    ) -> NDArray[np.int64]:
-        """Return a permutation of `indices` that depends only on `key` and `epoch`."""
-        if len(indices) == 1:  # Every gradient of an `Objective` is an epoch.
-            return indices
-        self._state["state"] = {"counter": (0, 0, 0, epoch), "key": key}
-        self._bits.state = self._state
-        order = indices.copy()
-        self._shuffle(order)
-        return order
-
-
-_SHUFFLER = _Shuffler()
-
-
-class StreamBatches:
-    """The minibatches of one worker from a stream, whose batches go to the workers in turn."""
-
-    def __init__(self, length: int, batch_size: int, workers: int, rank: int) -> None:
-        if length < batch_size * workers:
-            raise ValueError(
-                f"the stream has {length} training samples, fewer than batch_size {batch_size} "
-                f"for each of {workers} workers: use a smaller problem.batch_size or fewer workers"
-            )
-        self._length = length
-        self._batch_size = batch_size
-        self._workers = workers
-        self._rank = rank
-        self.samples = length // workers
-        self.per_epoch = self.samples // batch_size
-
-    def indices(self, step: int) -> Tensor:
-        """Return the indices (b,) into a `StreamSplit` for `step`."""
-        epoch, place = divmod(step * self._workers + self._rank, self._length // self._batch_size)
-        return epoch * self._length + place * self._batch_size + torch.arange(self._batch_size)
-
-    def array(self, step: int) -> NDArray[np.int64]:
-        """Return `indices(step)` as a NumPy array."""
-        return self.indices(step).numpy()
 
 
 def _generator(seed: int) -> np.random.Generator:

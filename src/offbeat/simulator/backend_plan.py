@@ -24,6 +24,7 @@ MAX_BATCHED_BYTES = 2 << 30
 """On an accelerator, the limit on the estimated memory of one batch of gradients."""
 MAX_CPU_BATCHED_BYTES = 256 << 20
 """The same on the CPU, where batching such large tensors saves no time."""
+_SCALES_LOSS = "the loss is scaled for float16"
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,8 @@ def choose_backend(setup: ExperimentSetup) -> BackendPlan:
         return BackendPlan("serial", "the code draws from the generator of NumPy or Python")
     if name == "graph" and (obstacle := _graph_obstacle(setup)):
         return BackendPlan("serial", obstacle)
+    if name in ("vmap", "pool") and setup.scales_loss:
+        return BackendPlan("serial", _SCALES_LOSS)
     if name != "auto":
         return BackendPlan(name, "it was selected")
     obstacle = _graph_obstacle(setup)
@@ -87,6 +90,8 @@ def _graph_obstacle(setup: ExperimentSetup) -> str | None:
 def _without_graphs(setup: ExperimentSetup) -> BackendPlan:
     """Choose among batching, threads and neither, for proved code."""
     experiment = setup.experiment
+    if setup.scales_loss:
+        return BackendPlan("serial", _SCALES_LOSS)
     plan = _by_model(setup)
     if plan.name != "serial" and not _has_plain_batches(setup):
         plan = BackendPlan("serial", "the minibatches are loaded or augmented")

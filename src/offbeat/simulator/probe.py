@@ -126,6 +126,9 @@ class _Beginning(Simulation):
         def watch(module: object, inputs: object, outputs: object) -> None:
             dtypes.update(leaf.dtype for leaf in leaves(outputs) if isinstance(leaf, torch.Tensor))
 
+        if self.setup.scales_loss:  # Saved probes must stay comparable.
+            self.setup.scales_loss = False
+            self.gradients.renew()
         splits: list[float] = []
         # Seed the user's generators again: some checks of the setup draw only the first time.
         with keeping_generators(self.experiment, seed=0), self._apply_run_settings():

@@ -61,10 +61,11 @@ def gradients(loss: Tensor, parameters: Sequence[nn.Parameter]) -> Sequence[Tens
 
 
 def gradients_and_unused(
-    loss: Tensor, parameters: Sequence[nn.Parameter]
+    loss: Tensor, parameters: Sequence[nn.Parameter], retain_graph: bool = False
 ) -> tuple[list[Tensor], set[int]]:
     """Return `gradients`, and the indices of the parameters that the loss does not depend on."""
-    grads: list[Any] = list(torch.autograd.grad(loss, parameters, allow_unused=True))
+    found = torch.autograd.grad(loss, parameters, retain_graph=retain_graph, allow_unused=True)
+    grads: list[Any] = list(found)
     unused = {index for index, gradient in enumerate(grads) if gradient is None}
     for index in unused:
         grads[index] = torch.zeros_like(parameters[index])

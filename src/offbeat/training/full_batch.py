@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from ..problems import Problem, Samples, call_model
+from ..problems.batch import Batch
 from ..problems.evaluation import evaluation_batch_size
 from ..problems.means import CHECKED_BATCHES, CountedBatches, batch_dependence, batch_mean
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import penalty_of
 from ..tensors.batch_norm import is_batch_norm
-from ..tensors.fast_paths import gradients_and_unused
 from ..tensors.missing import mark_only
 from ..util.torch_private import Dropout
 from .determinism import fork_generators
@@ -23,6 +25,7 @@ from .gradient_backends import (
     seed_python_generators,
 )
 from .loading import BatchLoader
+from .loss_scaling import Backward
 from .thread_checks import MAX_SAVED_BYTES, saved_sizes
 
 
@@ -61,7 +64,7 @@ def chunk_size(
 class FullBatchEvaluator(Evaluator):
     """Accumulates each gradient over chunks of `chunk_size` samples, to bound memory.
 
-    See `ExperimentSetup` for `marks`.
+    See `ExperimentSetup` for `marks` and `scales_loss`.
     """
 
     def __init__(
@@ -72,8 +75,10 @@ class FullBatchEvaluator(Evaluator):
         chunk_size: int,
         *,
         marks: bool = False,
+        scales_loss: bool = False,
     ) -> None:
         self._marks = marks
+        self._backward = Backward(module, scales=scales_loss)
         self._buffer = EvaluationBuffer(module)
         self._problem = problem
         self._loader = loader
@@ -85,25 +90,31 @@ class FullBatchEvaluator(Evaluator):
         buffer.hold(job.snapshot)
         seed_generators(job.seed, job.snapshot.device)
         seed_python_generators(job.seed)
-        penalty = penalty_of(self._problem)
         dtype = torch.promote_types(job.snapshot.dtype, torch.float32)
         mean, total_weight, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
         # The parameters that no chunk has used so far. They are marked, so that steps skip them.
         missing = set(range(len(buffer.parameters)))
         # Split evenly, because batch norm cannot handle a last chunk of one sample.
         for chunk in job.indices.tensor_split(-(-len(job.indices) // self._chunk_size)):
-            inputs, targets = self._loader.read(chunk, int(torch.randint(1 << 62, ())))
-            outputs = call_model(buffer.module, inputs)
-            chunk_loss = batch_mean(self._problem.loss, outputs, targets, len(chunk))
-            if chunk_loss is not None and chunk_loss.weight:
-                loss, weight = chunk_loss.value, chunk_loss.weight
-                if penalty is not None:  # The mean over the chunks counts it once.
-                    loss = loss + penalty(buffer.module)
+            batch = self._loader.read(chunk, int(torch.randint(1 << 62, ())))
+            forward = partial(self._forward, batch, len(chunk))
+            loss, weight = forward()
+            if weight:
                 total_weight += weight
-                tensors, unused = gradients_and_unused(loss, buffer.parameters)
+                tensors, unused = self._backward.gradients(loss, lambda again=forward: again()[0])
                 missing &= unused
                 mean.lerp_(buffer.layout.flatten(tensors).to(dtype), weight / total_weight)
                 job.loss += (loss.item() - job.loss) * weight / total_weight
         job.vector = mean.to(job.snapshot.dtype)
         if self._marks:
             mark_only(job.vector, buffer.layout, missing)
+
+    def _forward(self, batch: Batch, samples: int) -> tuple[Tensor, float]:
+        """Return a chunk's loss and its weight, which is 0 if all of its targets are ignored."""
+        inputs, targets = batch
+        module, penalty = self._buffer.module, penalty_of(self._problem)
+        mean = batch_mean(self._problem.loss, call_model(module, inputs), targets, samples)
+        if mean is None:
+            return torch.zeros(()), 0.0
+        # The mean over the chunks counts the penalty once.
+        return mean.value if penalty is None else mean.value + penalty(module), mean.weight

@@ -15,6 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from queue import SimpleQueue
 from typing import Any, Literal
@@ -28,7 +29,6 @@ from ..problems import Samples, call_model
 from ..problems.batch import Batch, map_tensors
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import Penalty
-from ..tensors.fast_paths import gradients_and_unused
 from ..tensors.missing import mark_only, marked_tensors
 from ..tensors.parameters import (
     COPIED,
@@ -43,6 +43,7 @@ from ..tensors.parameters import (
 from ..tensors.vectors import LARGE
 from ..util.errors import RunError
 from ..util.random_state import comparable_random_state
+from .loss_scaling import Backward
 from .proof import Proof
 from .thread_checks import global_generator_forbidden, is_compiled
 from .thread_kernels import kernels_available, thread_kernels
@@ -237,6 +238,7 @@ class SerialEvaluator(Evaluator):
         new: an allocator such as `torch.empty_like`. If it is given, a large gradient stays one
             read-only tensor per parameter, and is flattened into new memory only when needed.
         marks: whether to mark the gradients of unused parameters as missing.
+        scales_loss: see `loss_scaling`.
         penalty: a function of the module to add to the loss.
         seeds_python: whether to also seed NumPy and `random` for each gradient.
         is_proved: see `EvaluationBuffer`.
@@ -250,6 +252,7 @@ class SerialEvaluator(Evaluator):
         new: Callable[[Tensor], Tensor] | None = None,
         *,
         marks: bool = False,
+        scales_loss: bool = False,
         penalty: Penalty | None = None,
         seeds_python: bool = False,
         is_proved: bool = False,
@@ -257,6 +260,7 @@ class SerialEvaluator(Evaluator):
         self._penalty = penalty
         self._seeds_python = seeds_python
         self._marks = marks
+        self._backward = Backward(module, scales=scales_loss)
         self.buffer = EvaluationBuffer(module, is_proved=is_proved)
         self._loss = loss
         self._train = train
@@ -273,7 +277,8 @@ class SerialEvaluator(Evaluator):
         self.buffer.release()
 
     def evaluate_unseeded(self, job: PendingGradient) -> None:
-        loss, vector = self.compute(job.snapshot, job.batch or self._train.batch(job.indices))
+        batch = job.batch or self._train.batch(job.indices)
+        loss, vector = self.compute(job.snapshot, batch, may_wait=True)
         job.vector = vector
         if loss.is_cpu or isinstance(vector, SparseVector):
             job.loss = loss.item()
@@ -282,15 +287,19 @@ class SerialEvaluator(Evaluator):
         else:
             read_losses([job], loss.view(1), nn.utils.get_total_norm(vector.tensors).view(1))
 
-    def compute(self, snapshot: Tensor, batch: Batch) -> tuple[Tensor, Values]:
-        """Return the loss and its gradient, without waiting for an accelerator."""
+    def compute(
+        self, snapshot: Tensor, batch: Batch, *, may_wait: bool = False
+    ) -> tuple[Tensor, Values]:
+        """Return the loss and its gradient. Unless it `may_wait`, a scaled one may overflow."""
         self.buffer.hold(snapshot)
-        inputs, targets = batch
-        loss = self._loss(call_model(self.buffer.module, inputs), targets)
-        if self._penalty is not None:
-            loss = loss + self._penalty(self.buffer.module)
-        tensors, unused = gradients_and_unused(loss, self.buffer.parameters)
+        forward = partial(self._forward, *batch)
+        loss = forward()
+        tensors, unused = self._backward.gradients(loss, forward if may_wait else None)
         return loss.detach(), self._as_vector(tensors, unused, snapshot.dtype)
+
+    def _forward(self, inputs: Any, targets: Any) -> Tensor:
+        loss = self._loss(call_model(self.buffer.module, inputs), targets)
+        return loss if self._penalty is None else loss + self._penalty(self.buffer.module)
 
     def _as_vector(self, tensors: list[Tensor], unused: set[int], dtype: torch.dtype) -> Values:
         layout, flat, new = self.buffer.layout, self.buffer.flat, self._allocate

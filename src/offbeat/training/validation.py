@@ -22,6 +22,7 @@ from ..util.random_state import comparable_random_state
 from ..util.torch_private import ACCUMULATION_HOOKS
 from .determinism import fork_generators, seeded
 from .loading import BatchLoader
+from .loss_scaling import needs_scaling
 from .side_effects import gradient_leaves, graph_nodes, written_parameters
 
 
@@ -56,6 +57,7 @@ class Behavior:
         operations: the names of the nodes in its autograd graph.
         written: the trainable parameters that it wrote to.
         unused: the trainable parameters that its loss did not depend on.
+        scales_loss: whether its gradients pass through float16; see `loss_scaling`.
         foreign: the shapes of other parameters that would receive gradients.
     """
 
@@ -64,6 +66,7 @@ class Behavior:
     operations: tuple[str, ...]
     written: list[str]
     unused: list[str]
+    scales_loss: bool
     foreign: list[tuple[int, ...]]
 
 
@@ -112,6 +115,7 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
         operations=tuple(node.name() for node in graph_nodes(loss)),
         written=written + written_later,
         unused=[n for n, p in trained_parameters(module) if id(p) not in used_shapes],
+        scales_loss=needs_scaling(loss, module),
         foreign=[shape for key, shape in used_shapes.items() if key not in model_parameter_ids],
     )
 

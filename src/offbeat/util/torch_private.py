@@ -40,6 +40,7 @@ DDP_INTERNALS = TORCH.declare(
 )
 """The names needed to disable a DDP wrapper. If one were missing, DDP would keep averaging."""
 REGISTER_REDUCER_HOOKS, PYTHON_REDUCER, REDUCER_HOOKS, MODULES_BUFFERS, *_ = DDP_INTERNALS
+(INPUT_METADATA,) = TORCH.declare("torch.autograd.graph:Node", "_input_metadata")
 (SYNC_BUFFERS,) = TORCH.declare(_DDP, "_sync_buffers")
 COMM_HOOKS, DIVIDES_BY_WORLD = TORCH.declare(_DDP, "_comm_hooks", "_divide_by_initial_world_size")
 RESET_STATE, *REDUCER_ENTRIES = TORCH.declare(
