@@ -29,13 +29,13 @@ def steps_of(dataset: Any) -> list[Any]:
     if dataset.target_transform is not None:
         raise NotStock("it has a target_transform")
     steps: list[Any] = []
-    pending = [dataset.transform]
+    pending: list[Any] = [dataset.transform]
     while pending:
         step = pending.pop()
         name = name_of(step)
         if name not in ("Compose", *POINTWISE, *GEOMETRIC):
             raise NotStock(f"it has the transform {getattr(step, '__name__', type(step).__name__)}")
-        if isinstance(step, nn.Module) and _has_added_code(step):
+        if _has_added_code(step):
             raise NotStock(f"its transform {name} has a hook")
         if name == "Compose":
             pending += reversed(step.transforms)
@@ -59,7 +59,9 @@ def _reads_like_torchvision(dataset: object) -> bool:
     )
 
 
-def _has_added_code(step: nn.Module) -> bool:
+def _has_added_code(step: object) -> bool:
+    if not isinstance(step, nn.Module):
+        return False
     return has_module_hooks(step) or has_global_module_hooks() or "forward" in vars(step)
 
 

@@ -33,9 +33,9 @@ Move = Callable[[Positions, Iterator[int]], Positions]
 
 
 class Draw(NamedTuple):
-    """One number from the generator: an offset below `count`, or a flip with this `chance`."""
+    """One number from the generator: an offset below `outcomes`, or a flip with this `chance`."""
 
-    count: int
+    outcomes: int
     chance: float | None = None
 
 
@@ -69,12 +69,12 @@ class Tables:
         for draw in set(self.draws):
             generator.set_state(start)
             if draw.chance is None:
-                numbers[draw] = torch.randint(draw.count, shape, generator=generator).numpy()
+                numbers[draw] = torch.randint(draw.outcomes, shape, generator=generator).numpy()
             else:
                 numbers[draw] = (torch.rand(shape, generator=generator) < draw.chance).numpy()
         outcomes = np.zeros(count, np.int64)
         for column, draw in enumerate(self.draws):
-            outcomes = outcomes * draw.count + numbers[draw][:, column]
+            outcomes = outcomes * draw.outcomes + numbers[draw][:, column]
         return outcomes
 
     def batch(self, choice: Tensor) -> Batch:
@@ -97,11 +97,11 @@ def tables_of(data: Any, steps: Sequence[Any]) -> Tables:
     identity = np.arange(height * width).reshape(height, width)
     moves, draws = _moves_of(steps, identity)
     first = _moved(identity, moves, [0] * len(draws))
-    if first.nbytes * math.prod(draw.count for draw in draws) > MAX_TABLE_BYTES:
+    if first.nbytes * math.prod(draw.outcomes for draw in draws) > MAX_TABLE_BYTES:
         raise NotStock("its crops have too many outcomes")
     sources = None
     if draws or not np.array_equal(first, identity):
-        outcomes = product(*(range(draw.count) for draw in draws))
+        outcomes = product(*(range(draw.outcomes) for draw in draws))
         table = [_moved(identity, moves, outcome).ravel() for outcome in outcomes]
         sources = torch.from_numpy(np.stack(table))
     values = _values_of(steps, channels)

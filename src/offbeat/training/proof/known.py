@@ -173,9 +173,10 @@ def is_function(value: object) -> bool:
 
 def is_autocast(value: object) -> bool:
     """Return whether `value` is `autocast`, an instance of it, or a function that queries it."""
-    classes = (torch.autocast, torch.cuda.amp.autocast, torch.cpu.amp.autocast)
-    queries = (torch.is_autocast_enabled, torch.get_autocast_dtype)
-    return type(value) in classes or any(value is each for each in (*classes, *queries))
+    kind = value if isinstance(value, type) else type(value)
+    if issubclass(kind, torch.autocast):
+        return kind.__module__.startswith("torch.")
+    return value is torch.is_autocast_enabled or value is torch.get_autocast_dtype
 
 
 def is_attribute(name: str) -> bool:

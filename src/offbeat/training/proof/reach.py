@@ -39,6 +39,7 @@ _UNKNOWN = object()
 """The value of an argument, a local variable or a property, which only a call has."""
 _FIELDS = (MemberDescriptorType, type(vars(Read)["name"]))
 """The descriptors of slots and of a named tuple's fields."""
+_AUTOCAST_MODULE = "torch.amp.autocast_mode"
 _HEAP_TYPE = 1 << 9
 """The flag of a class that is not built into Python."""
 
@@ -214,7 +215,7 @@ class Reach:
             self._note_operation(type(receiver).__name__, place)
         elif not isinstance(function, FunctionType):
             raise Unproved(f"a method of {type(receiver).__name__}", place)
-        elif self._allows_autocast and function.__globals__ is vars(torch.amp.autocast_mode):
+        elif self._allows_autocast and function.__globals__.get("__name__") == _AUTOCAST_MODULE:
             self._visit_function(vars(function).get("__wrapped__"), receiver, place)  # Decorated.
         elif known.is_stock(function):
             if function.__name__ not in known.LAYER_METHODS:
