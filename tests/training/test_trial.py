@@ -131,7 +131,8 @@ def test_data_with_its_own_generator_keeps_every_speed_up():
         return inputs.flip(-1) * torch.rand((), generator=Noisy.generator), targets
 
     own = problem(body=convolutional, data=Noisy(habits.IMAGES, habits.CLASSES))
-    run = simulate(replace(own, augment=flip), evaluator="pool")
+    fixed = TensorDataset(habits.IMAGES, habits.CLASSES)
+    run = simulate(replace(own, augment=flip, test=fixed), evaluator="pool")
     assert (run.notes, run.fused_conv) == ([], bool(conv_pool.LANES))
 
 
