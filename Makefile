@@ -38,9 +38,6 @@ $(HAS_OFFBEAT): $(SOURCES) | $(HAS_UV)
 $(READY): $(SOURCES) | $(HAS_UV)
 	$(PIP) --no-deps torch
 	$(call install,-e '.[dev]')
-	@# timm's optimizers, which tests use as a reference, and the analysis extra. Their other
-	@# dependencies are unused and would install torchvision.
-	$(call install,--no-deps timm curvlinops-for-pytorch einconv einops linear-operator)
 	touch $(HAS_OFFBEAT) $@
 
 setup: $(READY)

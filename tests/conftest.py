@@ -32,7 +32,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import contextlib
 import gc
 import http.server
-import importlib
 import math
 import signal
 import socket
@@ -223,7 +222,4 @@ def site(tmp_path, home):
 @pytest.fixture
 def timm():
     """timm's Lars and Lamb, as reference implementations."""
-    try:
-        return importlib.import_module("benchmarks.baselines.timm_optimizers")
-    except ImportError as error:
-        pytest.skip(str(error))
+    return pytest.importorskip("timm.optim")

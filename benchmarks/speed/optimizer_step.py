@@ -3,9 +3,9 @@
     python -m benchmarks.speed.optimizer_step
     python -m benchmarks.speed.optimizer_step --quick
 
-timm is skipped if missing; install it with `pip install --no-deps -c constraints.txt timm`. The
-baseline is the faster of its per-tensor and foreach implementations. Optimizers are interleaved on
-the same tensors, with torch.optim as a reference.
+timm is skipped if missing; the `dev` extra installs it. The baseline is the faster of its
+per-tensor and foreach implementations. Optimizers are interleaved on the same tensors, with
+torch.optim as a reference.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def contestants(parameters: list[nn.Parameter]) -> dict[str, Optimizer]:
         "torch.optim.AdamW": torch.optim.AdamW,
     }
     try:
-        from benchmarks.baselines.timm_optimizers import Lamb, Lars
+        from timm.optim import Lamb, Lars
     except ImportError:
         print("timm is not installed: skipped")
     else:

@@ -472,8 +472,7 @@ def test_optimizer_benchmark_uses_resnet_50_shapes():
 def test_optimizer_benchmark_skips_timm_if_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
-    monkeypatch.delitem(sys.modules, "benchmarks.baselines.timm_optimizers", raising=False)
-    monkeypatch.setitem(sys.modules, "timm", None)
+    monkeypatch.setitem(sys.modules, "timm.optim", None)
     figures = figures_of("speed.optimizer_step", ["--quick"], tmp_path)
     assert list(figures["medians"]) == ["LARS", "LAMB", "torch.optim.SGD", "torch.optim.AdamW"]
     assert all(value > 0 for value in figures["medians"].values())
