@@ -4,8 +4,8 @@ Both train the 6 M-parameter Transformer of overlap.py with AdamW, from the same
 data. A synchronization costs the time of its `step()` less that of a plain optimizer step. torchft
 always tolerates failures, so offbeat is measured with and without `min_workers`.
 
-Requires the `bench` extra, root and `ip`. torchft listens on every interface, so the ranks run in
-a network namespace.
+Requires torchft (see benchmarks/README.md), root and `ip`. torchft listens on every interface, so
+the ranks run in a network namespace.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--quick", action="store_true", help=options.QUICK)
     asked = parser.parse_args(arguments)
     if not importlib.util.find_spec("torchft"):
-        sys.exit("diloco_sync.py: torchft is not installed; run pip install -e '.[bench]'")
+        sys.exit("diloco_sync.py: torchft is not installed; see benchmarks/README.md")
     if reason := skip_reason():
         sys.exit(f"diloco_sync.py: {reason}")
     torch.set_num_threads(1)
