@@ -31,6 +31,7 @@ KNOWN_SKIPS = (
     r"this user may not lock memory",
     r"a processor that rounds once",
     r"needs Python 3.15",
+    r"TorchScript was removed",
 )
 SLOW_MODULE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 
