@@ -71,6 +71,17 @@ def test_decompressed_copy_is_accepted_only_if_it_has_a_checksum(tmp_path):
         obtain_files("tiny", [replace(file, unpacked_sha256=None)], data_dir=str(tmp_path))
 
 
+def test_a_copy_that_is_compressed_differently_is_verified_by_its_contents(tmp_path):
+    file, packed = published("labels.gz", idx([1, 2, 3]))
+    path = tmp_path / file.name
+    path.write_bytes(gzip.compress(idx([1, 2, 3]), compresslevel=1, mtime=1))
+    assert path.read_bytes() != packed
+    assert obtain_files("tiny", [file], data_dir=str(tmp_path)) == [path]
+    path.write_bytes(gzip.compress(idx([1, 2, 4])))
+    with pytest.raises(DataError, match="failed checksum verification"):
+        obtain_files("tiny", [file], data_dir=str(tmp_path))
+
+
 def test_offbeat_data_is_searched_before_the_cache_and_both_before_downloading(
     tmp_path, home, monkeypatch
 ):

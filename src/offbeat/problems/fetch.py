@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.problems.problem import DataError
+from offbeat.util.compressed import READ_ERRORS, read_bytes
 from offbeat.util.files import cache_folders, move
 from offbeat.util.notices import Routine, say
 from offbeat.util.progress import progress_bar
@@ -40,8 +41,8 @@ class PublishedFile:
         name: the file's name.
         urls: the URLs to download it from, tried in order.
         sha256: the file's checksum in hexadecimal, or None if none is published.
-        unpacked_sha256: the checksum of a decompressed copy, named without ".gz". If None, such
-            a copy is not accepted.
+        unpacked_sha256: the checksum of its decompressed bytes. If given, a copy may also be
+            compressed differently, or be decompressed and named without ".gz".
         check_download: raises DataError if a downloaded file is not this one. It takes the place of
             a checksum, but does not apply to the user's own copies.
     """
@@ -117,7 +118,7 @@ def find(file: PublishedFile, folders: Sequence[Path]) -> Path | None:
     if located is None:
         return None
     path, expected = located
-    _verify_checksum(path, expected, file.urls)
+    _verify_checksum(path, expected, file)
     return path
 
 
@@ -194,16 +195,27 @@ def _locate(file: PublishedFile, folders: Sequence[Path]) -> tuple[Path, str | N
     return None
 
 
-def _verify_checksum(path: Path, expected: str | None, urls: tuple[str, ...]) -> None:
+def _verify_checksum(path: Path, expected: str | None, file: PublishedFile) -> None:
     if expected is None:
         return
     with path.open("rb") as content:
         actual = hashlib.file_digest(content, "sha256").hexdigest()
-    if actual != expected:
+    if actual != expected and not _has_published_contents(path, file):
+        urls = " or ".join(file.urls)
         raise DataError(
             f"{path} failed checksum verification: {path.stat().st_size} bytes with sha256 "
-            f"{actual}, expected {expected}; delete it and download it from {' or '.join(urls)}"
+            f"{actual}, expected {expected}; delete it and download it from {urls}"
         )
+
+
+def _has_published_contents(path: Path, file: PublishedFile) -> bool:
+    """Recognize a copy that was compressed again, such as Debian's Fashion-MNIST."""
+    if file.unpacked_sha256 is None:
+        return False
+    try:
+        return hashlib.sha256(read_bytes(path)).hexdigest() == file.unpacked_sha256
+    except READ_ERRORS:
+        return False
 
 
 def _subfolder_paths(root: str, subfolders: Sequence[str]) -> list[Path]:
