@@ -27,6 +27,7 @@ from offbeat.methods import (
     LocalSGD,
     StochasticGradientPush,
 )
+from offbeat.real.loop.monitoring.counters import WAITING
 from tests.integrations import ddp_scripts as scripts
 from tests.integrations.scripts import run_launcher
 from tests.support.examples import EXAMPLES, TEXT
@@ -147,9 +148,32 @@ def two_critics(iterations, critic_steps, trains_generator=True):
             own.step()
 
 
+def finalized_by_hand():
+    model = scripts.DDP(scripts.mlp())
+    model.require_manual_backward_finalization = True
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(3):
+        scripts.loss(model, step).backward()
+        model.finalize_backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model
+
+
+def finalizing_is_waiting():
+    model = scripts.DDP(scripts.mlp())
+    model.require_manual_backward_finalization = True
+    scripts.loss(model, 0).backward()
+    depths = []
+    WAITING.listeners.append(lambda: depths.append(WAITING.depth))
+    model.finalize_backward()
+    WAITING.listeners.pop()
+    assert depths == [1, 0]
+
+
 def like_ddp(out, keeps_ddp):
     connect()
-    trained = [scripts.split_update]
+    trained = [scripts.split_update, finalized_by_hand]
     if keeps_ddp:
         trained += [*scripts.TRAINING, scripts.sharded_optimizer, scripts.a_subgroup]
     expected = {script: flat(script()) for script in trained}
@@ -177,6 +201,9 @@ def like_ddp(out, keeps_ddp):
     different = "different checkpoints: step 3 on rank 0 and step 2 on rank 1"
     with pytest.raises(RunError, match=different), all_reduce():
         resumed_from(after_steps(3 - dist.get_rank()))
+    if keeps_ddp:
+        with all_reduce():
+            finalizing_is_waiting()
     print("cross-validation", flush=True)
     with all_reduce(consensus_file=out / "fold.pt"):
         last = flat(cross_validation())

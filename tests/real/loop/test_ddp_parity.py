@@ -84,6 +84,42 @@ def ddp_wrappers_are_disabled(rank):
 
 
 @case
+def finalizing_backward_by_hand_matches_ddp(rank):
+    def loop(wrapper, optimizer, steps):
+        def finalize_and_clip():
+            wrapper.finalize_backward()
+            nn.utils.clip_grad_norm_(wrapper.parameters(), 0.3)
+
+        wrapper.require_manual_backward_finalization = True
+        train(wrapper, optimizer, rank, steps, finalize_and_clip)
+
+    expected, wrapper = DDP(mlp()), DDP(mlp())
+    loop(expected, sgd(expected), range(8))
+    inner = sgd(wrapper)
+    loop(wrapper, inner, range(3))
+    assert not wrapper.should_finalize_after_backward
+    with distribute(wrapper, inner) as optimizer:
+        assert wrapper.should_finalize_after_backward
+        assert not expected.should_finalize_after_backward
+        loop(wrapper, optimizer, range(3, 6))
+    loop(wrapper, inner, range(6, 8))
+    assert not wrapper.should_finalize_after_backward
+    assert_close(flat(wrapper), flat(expected))
+
+
+@case
+def finalizing_backward_from_a_hook_is_refused(rank):
+    wrapper = DDP(model := mlp())
+    wrapper.require_manual_backward_finalization = True
+    model[0].weight.register_post_accumulate_grad_hook(lambda _: wrapper.finalize_backward())
+    with (
+        distribute(wrapper, sgd(model), methods.LocalSGD(local_steps=4)),
+        pytest.raises(RuntimeError, match=r"from a backward hook.*call it after backward\(\)"),
+    ):
+        backward(wrapper, rank, 0)
+
+
+@case
 def a_wrapper_that_the_garbage_collector_has_frozen_is_disabled(rank):
     wrapper = DDP(model := mlp())
     gc.freeze()

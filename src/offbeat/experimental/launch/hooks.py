@@ -83,10 +83,12 @@ def install() -> None:
         reason = "Keep restarted ranks from reading the previous attempt's addresses"
         wrap(dist.distributed_c10d, "rendezvous", _rendezvous, reason)
     if os.environ.get(KEEPS_DDP):
+        reason = "Measure how long the script waits for other ranks"
         # If this torch lacks the method, let `_create_wrapper` raise rather than `import torch`.
         if SYNC_BUFFERS.exists():
-            reason = "Measure how long the script waits for other ranks"
             wrap(DistributedDataParallel, SYNC_BUFFERS.name, _sync_buffers, reason)
+        if hasattr(DistributedDataParallel, "finalize_backward"):  # Since PyTorch 2.16.
+            wrap(DistributedDataParallel, "finalize_backward", _finalize_backward, reason)
         return  # The remaining hooks are only for a method that replaces DDP.
     reason = "Warn about weights that are loaded after the last step"
     wrap(nn.Module, "load_state_dict", _load_weights, reason)
@@ -235,6 +237,14 @@ def _sync_buffers(original: Any, wrapper: DistributedDataParallel, /) -> None:
         original(wrapper)
     for balancer in _BALANCERS:  # Keep it from taking the broadcast for a script's collective.
         balancer.collectives.restart_count()
+
+
+def _finalize_backward(original: Any, wrapper: DistributedDataParallel, /) -> None:
+    """Count the wait for the mean gradient, which a script can move out of the backward pass."""
+    from ...real.loop.monitoring.counters import WAITING
+
+    with WAITING:
+        original(wrapper)
 
 
 def _iterate_shared(original: Any, loader: DataLoader[Any], /) -> Any:

@@ -8,6 +8,7 @@ is never activated.
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import weakref
 from collections.abc import Callable, Collection
@@ -101,6 +102,13 @@ class DisabledWrappers:
         reason = "Lightning and Accelerate call DDP's reducer outside the wrapper's forward pass"
         for entry in private.REDUCER_ENTRIES:
             enter(wrap(dist.Reducer, entry.name, _on_activation, reason, private.disable_dynamo))
+        if hasattr(wrapper, "finalize_backward"):  # Since PyTorch 2.16.
+            reason = "A disabled DDP wrapper has no all-reduce to wait for"
+            enter(wrap(DistributedDataParallel, "finalize_backward", _finalize_backward, reason))
+            flag = "should_finalize_after_backward"
+            original = getattr(DistributedDataParallel, flag)
+            patched = property(functools.partial(_should_finalize_after_backward, original))
+            enter(replace(DistributedDataParallel, flag, patched, reason))
 
 
 def _deactivate_reducers(wrapper: Any) -> None:
@@ -119,6 +127,23 @@ def _on_activation(original: Any, reducer: Any, /, *args: Any) -> None:
         disabler.on_forward(True)
     if not disablers:
         original(reducer, *args)
+
+
+def _finalize_backward(original: Any, wrapper: DistributedDataParallel, /) -> None:
+    """Do nothing if the wrapper is disabled, since any averaging ends with the backward pass."""
+    if wrapper not in _DISABLED_BY:
+        original(wrapper)
+    elif private.current_autograd_node() is not None:
+        raise RuntimeError(
+            "finalize_backward() was called from a backward hook, but inside distribute() the "
+            "gradients are not final until backward() returns; call it after backward()"
+        )
+
+
+def _should_finalize_after_backward(original: property, wrapper: Any) -> bool:
+    if wrapper in _DISABLED_BY:
+        return wrapper.require_manual_backward_finalization
+    return original.__get__(wrapper)
 
 
 def _broadcasts_buffers(wrapper: Any) -> bool:
