@@ -2,6 +2,7 @@
 
 import io
 import pickle
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from offbeat.problems import Supervised
 
 type Count = int
+type Weights = Tensor
 SMALL = {"budget": offbeat.Budget(samples=64), "cluster": offbeat.Cluster(workers=2)}
 
 
@@ -43,6 +45,7 @@ def optimizer(params: Iterable[Tensor], lr: float = 0.1):
 @dataclass(frozen=True, kw_only=True)
 class Decorated(LocalSGD):
     count: Count | None = 2
+    aliased: Weights | None = None
     weights: Tensor | None = None
 
 
@@ -83,6 +86,57 @@ def test_the_command_line_sets_their_arguments(factory, tmp_path):
     run = offbeat.load_run(tmp_path)
     assert (run.experiment.method.count, run.experiment.optimizer.keywords) == (3, {"lr": 0.5})
     assert len(run.vector) == 5 * 2 + 2
+
+
+LAZY = """
+from dataclasses import dataclass
+import torch
+from offbeat.methods import LocalSGD
+from offbeat.problems import LeastSquares
+lazy import not_installed
+lazy from not_installed import Logger
+
+type Alias = not_installed.Logger
+
+@dataclass(frozen=True, kw_only=True)
+class Decorated(LocalSGD):
+    logger: Logger | None = None
+    aliased: Alias | None = None
+
+class Plain(LocalSGD):
+    local_steps = 2
+    logger: Logger | None = None
+
+class Constructed(LocalSGD):
+    def __init__(self, local_steps: int = 2, logger: Logger | None = None):
+        super().__init__(local_steps=local_steps)
+
+def made(local_steps: int = 2, logger: Logger | None = None) -> LocalSGD:
+    return LocalSGD(local_steps=local_steps)
+
+def optimizer(params, lr: float = 0.1, logger: not_installed.Logger | None = None):
+    return torch.optim.SGD(params, lr)
+
+def problem(batch_size: int = 4, logger: Logger | None = None) -> LeastSquares:
+    return LeastSquares(batch_size=batch_size)
+"""
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+@pytest.mark.parametrize("method", ["Decorated", "Plain", "Constructed", "made"])
+def test_an_annotation_may_name_a_lazy_import_that_is_not_installed(method, tmp_path, monkeypatch):
+    module = f"lazy_{method.lower()}"
+    (tmp_path / f"{module}.py").write_text(LAZY)
+    monkeypatch.syspath_prepend(tmp_path)
+    line = f"""
+        simulate --method {module}.{method} --method.local_steps 3 --optimizer {module}.optimizer
+        --optimizer.lr 0.01 --problem {module}.problem --problem.batch_size 8 --workers 2
+        --budget.samples 96
+    """
+    assert main([*line.split(), "--out", str(tmp_path / "run")]) == 0
+    experiment = offbeat.load_run(tmp_path / "run").experiment
+    assert (experiment.method.local_steps, experiment.problem.batch_size) == (3, 8)
+    assert experiment.optimizer.keywords["lr"] == 0.01
 
 
 def test_the_function_that_computes_annotations_is_not_the_users_code():

@@ -1,7 +1,8 @@
 """Read signatures and annotations that name something undefined.
 
 Python evaluates annotations on demand. So a valid program can annotate with a name that it imports
-only under `TYPE_CHECKING`, and `inspect.signature` then raises NameError.
+only under `TYPE_CHECKING`, or lazily from a module that is not installed. `inspect.signature` then
+raises NameError, or whatever the import raises.
 """
 
 import inspect
@@ -23,12 +24,18 @@ def annotations_of(owner: Any) -> dict[str, Any]:
     """Return the annotations of a function or class, as strings if one cannot be evaluated."""
     try:
         return get_annotations(owner)
-    except NameError, AttributeError, TypeError:
+    except Exception:
         return get_annotations(owner, format=Format.STRING)
 
 
 def without_alias(hint: Any) -> Any:
-    """Return the type behind an alias from a `type` statement, such as NumPy's `NDArray`."""
+    """Return the type behind an alias from a `type` statement, such as NumPy's `NDArray`.
+
+    An alias that cannot be evaluated stands for `Any`.
+    """
     while isinstance(alias := get_origin(hint) or hint, TypeAliasType):
-        hint = alias.__value__
+        try:
+            hint = alias.__value__
+        except Exception:
+            return Any
     return hint
