@@ -28,6 +28,7 @@ import numpy as np
 import torch
 
 from ..util.signatures import annotations_of
+from ..util.used_imports import LAZY_IMPORT, reduce_lazy_import, resolve_imports
 from .main_script import children_import_main, script_file
 from .shared_arrays import SharedArrays, has_descriptor, require_sendable, unmapped
 from .shared_files import Reduced
@@ -71,6 +72,10 @@ class Pickler(cloudpickle.Pickler):
             return str, (obj.__forward_arg__,)
         if kind is TypeAliasType and obj.__module__ == "__main__":  # The child may lack it.
             return str, (obj.__name__,)
+        if kind is LAZY_IMPORT:
+            return reduce_lazy_import(obj)
+        if kind is FunctionType and LAZY_IMPORT:
+            resolve_imports(obj)  # cloudpickle sends the globals that a function names.
         if kind is FunctionType and obj.__annotate__:
             obj.__annotations__ = annotations_of(obj)  # cloudpickle would evaluate undefined names.
         if kind is _LRU_CACHE_TYPE and obj.__module__ == "__main__":
