@@ -5,6 +5,7 @@ import json
 import threading
 from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cached_property, partial
+from typing import Any
 
 import cloudpickle
 import pytest
@@ -165,6 +166,23 @@ def test_every_kind_of_part_takes_the_settings_of_a_subclass():
     assert Everyone().topology == topology.Complete()
     assert (Constructed(0.5).gamma, Constructed(0.5).local_steps) == (0.5, 2)
     assert cloudpickle.loads(cloudpickle.dumps(Gentle))().gamma == 0.5
+
+
+class Connected(DPSGD):
+    topology = topology.Complete()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Untyped(DPSGD):
+    fallback: Any = topology.Complete()
+
+
+@pytest.mark.filterwarnings("ignore::jsonargparse._deprecated.JsonargparseDeprecationWarning")
+@pytest.mark.parametrize("method", [Connected(), Untyped()])
+def test_a_saved_run_restores_an_object_in_a_setting_without_a_type(method, tmp_path):
+    simulate(method, directory=tmp_path)
+    restored = offbeat.load_run(tmp_path).experiment.method
+    assert vars(restored) == vars(method)
 
 
 def test_a_function_is_a_setting_of_a_problem_and_a_method_is_not():
