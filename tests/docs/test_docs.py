@@ -48,7 +48,10 @@ def blocks(text: str) -> list[str]:
 
 @pytest.fixture
 def workplace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    from tests.support.torchvision_data import generate_downloads  # It takes seconds to import.
+
     enter_workplace(tmp_path, monkeypatch)
+    generate_downloads(monkeypatch)
     for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.delenv(name, raising=False)
     return tmp_path
@@ -72,6 +75,11 @@ def test_a_students_commands_work_in_every_shell():
         for line in re.findall(r"(?m)^ *(?:offbeat|make|pip) [a-z]+ .*", markdown(DOCS / page)):
             is_prose = not re.match(r" {4}|make|pip|.* --", line)
             assert is_prose or not re.search(r"['#]|\\$", line), f"{page}: {line}"
+
+
+def test_every_torchvision_example_is_run():
+    for page, text in PROGRAMS.items():
+        assert not [b for b in re.findall(r"(?s)```py\n(.*?)```", text) if "torchvision" in b], page
 
 
 def test_the_index_lists_every_page():

@@ -3,6 +3,7 @@
 import os
 import re
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ import offbeat
 from offbeat.methods import AllReduceSGD, LocalSGD
 from offbeat.training.experiment_setup import ExperimentSetup
 from tests.docs.pages import ROOT, python_blocks
+from tests.support.torchvision_data import generate_downloads
 
 pytestmark = pytest.mark.slow
 
@@ -144,6 +146,19 @@ def test_a_model_trains_on_the_built_in_data(page):
     exec(block, names)
     run = simulate(page, problem=names["fashion"], budget=offbeat.Budget(samples=6400))
     assert run.metrics[-1].accuracy > 0.6
+
+
+def test_the_torchvision_example_trains(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    generate_downloads(monkeypatch)
+    names = dict(page)
+    for block in BLOCKS:
+        if "torchvision" in block:
+            exec(block, names)
+    optimizer = partial(torch.optim.SGD, lr=0.003, momentum=0.9)
+    run = simulate(page, problem=names["cifar"], optimizer=optimizer)
+    assert run.metrics[0].accuracy < 0.3
+    assert run.metrics[-1].accuracy > 0.8
 
 
 def test_partial_batches_are_dropped_and_evaluations_drift(page):
