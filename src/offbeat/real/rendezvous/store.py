@@ -69,7 +69,9 @@ def _shared_tcp_store(host: str, port: int, listener: int) -> TCPStore:
     )
     try:
         return start()
-    except RuntimeError:  # Some builds of torch have no libuv.
+    except RuntimeError as error:  # Some builds of torch have no libuv.
+        if "libuv" not in str(error):
+            raise
         return start(use_libuv=False)
 
 
