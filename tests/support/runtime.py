@@ -35,6 +35,7 @@ _NAMES = {
     "real.loop.model.trained_parameters": ["EMBEDDED_STATE_KEY"],
     "real.loop.monitoring": ["history", "monitor"],
     "real.loop.monitoring.coordinates": ["Alignment", "Coordinates", "Sample", "is_sampled"],
+    "real.loop.monitoring.counters": ["WAITING"],
     "real.loop.monitoring.history": ["History"],
     "real.loop.monitoring.losses": ["LossReader"],
     "real.loop.monitoring.reports": ["Report", "Step", "Totals"],

@@ -27,7 +27,6 @@ from offbeat.methods import (
     LocalSGD,
     StochasticGradientPush,
 )
-from offbeat.real.loop.monitoring.counters import WAITING
 from tests.integrations import ddp_scripts as scripts
 from tests.integrations.scripts import run_launcher
 from tests.support.examples import EXAMPLES, TEXT
@@ -35,7 +34,7 @@ from tests.support.launching import connect, job, select, start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import VARIABLES, assert_fine, run_ranks
 from tests.support.patches import assert_active_patches_are_documented
-from tests.support.runtime import Output, torchrun_variables
+from tests.support.runtime import WAITING, Output, torchrun_variables
 
 
 def launched(script, method, **settings):
