@@ -14,6 +14,8 @@ import offbeat
 from offbeat.cli import main
 from offbeat.experiments.identity.digest import Digester
 from offbeat.methods import SGD, AllReduceSGD
+from offbeat.migrations import grids
+from offbeat.migrations.format import Format
 from offbeat.problems import Split, Supervised
 
 X = torch.eye(40)
@@ -77,7 +79,7 @@ def final_samples(comparison):
 @pytest.mark.parametrize("options", [{}, {"train": list(DATA), "preload": True}])
 @pytest.mark.parametrize(
     ("settings", "trained", "version"),
-    [({}, 40, 4), ({"evaluate_on": "validation"}, 36, None), ({"track": "validation"}, 36, None)],
+    [({}, 40, 4), ({"evaluate_on": "validation"}, 36, 5), ({"track": "validation"}, 36, 5)],
 )
 def test_only_a_run_that_reads_validation_data_holds_it_out(options, settings, trained, version):
     problem = problem_of(**options)
@@ -87,10 +89,12 @@ def test_only_a_run_that_reads_validation_data_holds_it_out(options, settings, t
     assert (len(problem.data().train), len(problem.data().validation)) == (40, 0)
 
 
-@pytest.mark.parametrize(("validation", "trained"), [(0.1, 36), (0, 40), (DATA, 40)])
-def test_an_explicit_validation_applies_to_every_run(validation, trained):
+@pytest.mark.parametrize(
+    ("validation", "trained", "version"), [(0.1, 36, 5), (0, 40, None), (DATA, 40, None)]
+)
+def test_an_explicit_validation_applies_to_every_run(validation, trained, version):
     run = simulate(problem_of(validation=validation))
-    assert (samples(run), run.experiment.data_version) == (trained, None)
+    assert (samples(run), run.experiment.data_version) == (trained, version)
 
 
 def test_a_derived_experiment_holds_out_what_it_needs_unless_its_version_is_earlier():
@@ -134,6 +138,16 @@ def test_runs_on_all_samples_are_not_ranked_with_others():
     assert len(offbeat.compare_runs([baseline, matching]).entries) == 2
 
 
+@pytest.mark.parametrize("options", [{}, {"validation": 0.1}])
+def test_runs_are_ranked_with_those_of_an_earlier_split_after_the_advice(options):
+    run = simulate(problem_of(**options))
+    baseline = offbeat.simulate(AllReduceSGD(), replace(run.experiment, data_version=1))
+    with pytest.raises(ValueError, match=r"replace\(run.experiment, data_version=1\)"):
+        offbeat.compare_runs([baseline, run])
+    repeated = offbeat.simulate(replace(run.experiment, data_version=1))
+    assert len(offbeat.compare_runs([baseline, repeated]).entries) == 2
+
+
 def test_the_default_fraction_is_not_part_of_a_checksum():
     # Saved work has the checksums of a time when 0.1 was the default, which they omit.
     class Recording(Digester):
@@ -148,13 +162,12 @@ def test_the_default_fraction_is_not_part_of_a_checksum():
 
 
 def test_saved_work_with_a_holdout_keeps_it_in_later_calls():
-    before = problem_of(validation=0.1)
-    simulate(before, directory="run")
+    simulate(problem_of(validation=0.1), directory="run")
     assert samples(simulate(problem_of(), directory="run", resume=True)) == 36
-    offbeat.run_sweep(SGD(), before, {"seed": [0]}, "sweep", **SETTINGS)
+    offbeat.run_sweep(SGD(), problem_of(), {"seed": [0]}, "sweep", data_version=1, **SETTINGS)
     rows = offbeat.run_sweep(SGD(), problem_of(), {"seed": [0, 1]}, "sweep", **SETTINGS)
     assert [samples(run) for run in rows.runs] == [36, 36]
-    compare(before, directory="compare")
+    compare(problem_of(), directory="compare", data_version=1)
     result = compare(problem_of(), AllReduceSGD(), directory="compare")
     assert final_samples(result) == [36, 36]
 
@@ -163,7 +176,8 @@ def test_a_saved_comparison_of_several_problems_keeps_their_holdout(monkeypatch)
     problems = [replace(problem_of(), batch_size=size) for size in (2, 4)]
     settings = {"varying": {"problem": problems}, "directory": "compare"}
     with monkeypatch.context() as earlier:
-        earlier.setattr(Supervised, "_for_run", lambda self, **_: self._with_validation(0.1))
+        earlier.setattr(Supervised, "_for_run", lambda self, **_: self._evenly_spaced)
+        earlier.setattr(grids, "GRID", Format(version=2))
         compare(problem_of(), **settings)
     assert final_samples(compare(problem_of(), AllReduceSGD(), **settings)) == [36] * 4
 

@@ -85,7 +85,7 @@ def test_a_subset_needs_integer_indices(convert):
         DatasetSplit(Subset(PAIRS, convert(Y / 2))).batch(torch.arange(9))
 
 
-def test_labels_are_checked_before_training_but_do_not_stratify_the_hold_out():
+def test_labels_are_checked_before_training():
     labels = Y.index_fill(0, torch.tensor(150), 3)
     wrong, with_targets = TensorDataset(X, labels), Doubled(X, labels)
     with_targets.targets = labels.tolist()

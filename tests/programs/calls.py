@@ -85,6 +85,7 @@ def problem_of(program, factory=None, change=None):
         loss_function=change.loss(models.loss_of(program)),
         batch_size=program.batch,
         validation=program.validation,
+        groups=torch.arange(program.size).clamp(max=40) if program.groups else None,
         collate_fn=models.pad if program.data == "collate" else None,
         preload=program.data == "preload",
         augment=models.add_noise if program.augment else None,

@@ -104,6 +104,20 @@ def reported(program, run, folder):
         assert abs(accuracy - last.accuracy) < 1e-6, f"accuracy: {last.accuracy}, not {accuracy}"
 
 
+def held_out(program, run, folder):
+    """A hold-out has every class, empties no group, and does not end with a batch of one."""
+    if not program.validation:
+        return
+    problem = run.experiment.problem
+    data = problem.data()
+    assert len(data.validation) % program.batch != 1, "hold-out: ends with one sample"
+    if program.groups:
+        assert len(data.groups.unique()) == len(problem.groups.unique()), "hold-out: took a group"
+    if program.validation > 0.3:
+        classes = {k % 3 for k in set(range(program.size)) - set(data.indices.tolist())}
+        assert len(classes) == 3, "hold-out: lacks a class"
+
+
 def like_a_loop(program, run, folder):
     """Synchronous SGD equals a plain loop over the workers' batches.
 
@@ -275,7 +289,7 @@ def real(program, run, folder):
     assert torch.equal(run.vector, offbeat.replay(folder).vector), "replay: differs"
 
 
-IN_EVERY_TEST_RUN = (saved, reported, like_a_loop, skipped, isolated, spelled, subclassed)
+IN_EVERY_TEST_RUN = (saved, reported, held_out, like_a_loop, skipped, isolated, spelled, subclassed)
 ALL = (plain, live, resumed, swept, observed, *IN_EVERY_TEST_RUN, changed, real)
 MAY_BE_REFUSED = (like_a_loop, real)
 """The relations that change the program, so that offbeat may refuse it."""

@@ -170,7 +170,8 @@ TRAITS = {
     "test_size": [23, 61],  # The second is evaluated in larger batches.
     "batch": [4, 5, 7],
     "data_seed": [0, 1],
-    "validation": [0, 0.1, None],
+    "validation": [0, 0.1, None, 1 / 3],  # A third of 75 leaves a last batch of one at size 4.
+    "groups": [None, None, "small"],
     "augment": [False, False, False, True],
     "penalty": [False, False, False, True],
     "loss": ["ce", "ce", "weights", "ignore", "mostly_ignore", "smooth", "mse", "bce", "sum"],

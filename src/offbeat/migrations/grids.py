@@ -25,6 +25,8 @@ EVALUATIONS_KEY = "evaluations"
 """It is "frequent" in a directory of 0.19 or earlier, whose runs evaluated more often."""
 MARGIN_RACE_KEY = "margin_race"
 """Marks a race of 0.19 or earlier. It began with six rates, and kept all near the leader."""
+EVEN_HOLD_OUT_KEY = "even_hold_out"
+"""Marks a directory of 0.20 or earlier, in which a `Supervised` holds out evenly spaced samples."""
 _CONFIG_KEY = "config_format"
 _TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
 _STRIDED_STATISTICS = re.compile(r"0\.(\d|1[01])\.")
@@ -135,5 +137,10 @@ def _hide_credentials(saved: dict[str, Any]) -> None:
         saved["--script"] = shlex.join(hidden)
 
 
-GRID = Format(version=2, steps={2: _complete})
+def _mark_hold_out(manifest: Manifest) -> None:
+    """Its `data_version` may be that of runs that hold nothing out, unlike its trials."""
+    manifest[EVEN_HOLD_OUT_KEY] = True
+
+
+GRID = Format(version=3, steps={2: _complete, 3: _mark_hold_out})
 SCRIPT_COMPARISON = Format(version=2, steps={2: _hide_credentials})

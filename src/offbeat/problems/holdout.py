@@ -28,9 +28,12 @@ def hold_out[S: Samples](split: S, fraction: float, *, shuffle: bool = False) ->
 
 
 def hold_out_indices(
-    split: Samples, fraction: float, *, shuffle: bool = False
+    split: Samples, fraction: float, *, shuffle: bool = False, labels: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
-    """Return the indices of the samples that `hold_out` keeps and holds out."""
+    """Return the indices of the samples that `hold_out` keeps and holds out.
+
+    `labels` (N,) replaces the split's known labels.
+    """
     check_fraction(fraction)
     require_cpu_as_default()
     samples = len(split)
@@ -43,13 +46,31 @@ def hold_out_indices(
     if shuffle:
         # Unlike Generator, RandomState gives the same stream in every version of NumPy.
         order = torch.from_numpy(np.random.RandomState(0).permutation(samples))
-    if (labels := split.known_labels()) is not None and are_class_indices(labels):
+    labels = split.known_labels() if labels is None else labels
+    if labels is not None and are_class_indices(labels):
         order = order[labels.cpu()[order].argsort(stable=True)]
     # Take the midpoints of `count` equal intervals.
     places = ((2 * torch.arange(count) + 1) * samples) // (2 * count)
     held = torch.zeros(samples, dtype=torch.bool)
     held[order[places]] = True
     return (~held).nonzero().flatten(), held.nonzero().flatten()
+
+
+def fair_hold_out(split: Samples, fraction: float, groups: Tensor | None) -> tuple[Tensor, Tensor]:
+    """Like `hold_out_indices` with `shuffle`, but keep a sample of each of the `groups` (N,).
+
+    It stratifies by any labels that can be found without reading a sample.
+    """
+    kept, held = hold_out_indices(split, fraction, shuffle=True, labels=split.labels_to_check())
+    if groups is None:
+        return kept, held
+    groups = groups.cpu()
+    of_lost_groups = held[~torch.isin(groups[held], groups[kept])]
+    _, firsts = np.unique(groups[of_lost_groups].numpy(), return_index=True)
+    returned = of_lost_groups[firsts]
+    if len(returned) == len(held):  # As when each sample is a group. Validation needs some.
+        return kept, held
+    return torch.cat([kept, returned]).sort().values, held[~torch.isin(held, returned)]
 
 
 def check_fraction(fraction: float) -> None:

@@ -13,11 +13,13 @@ from offbeat.problems.holdout import hold_out
 from offbeat.problems.samples import Samples
 from offbeat.util.fields import DERIVED, Default
 
-DataVersion = Literal[1, 2, 3, 4]
+DataVersion = Literal[1, 2, 3, 4, 5]
 """The rules for splitting and encoding. A saved model needs those that it was trained with."""
 ALL_OF_TRAIN: DataVersion = 4
 """The version of the runs of a `Supervised` without `validation` that hold nothing out."""
-LATEST_VERSION: DataVersion = 4
+FAIR_HOLD_OUT: DataVersion = 5
+"""The version of the runs of a `Supervised` that hold out a shuffled fraction."""
+LATEST_VERSION: DataVersion = 5
 TEST_FRACTION = 0.2
 
 
