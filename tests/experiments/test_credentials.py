@@ -3,10 +3,11 @@
 import json
 import signal
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 import torch
@@ -20,7 +21,7 @@ from offbeat.methods import AsyncSGD
 from offbeat.problems import Supervised
 from offbeat.textio import yaml12
 from offbeat.util.callers import set_context_var
-from offbeat.util.credentials import PLACEHOLDER
+from offbeat.util.credentials import EXACT_NAMES, PLACEHOLDER
 
 MARK = "madeUp"
 TOKEN, NEW_TOKEN = f"hf_{MARK}ForThisTest", f"hf_{MARK}ForAnotherDay"
@@ -74,12 +75,19 @@ class Reporting(AsyncSGD):
     api_key: str = ""
 
 
+class Login(NamedTuple):
+    user: str
+    db_password: str
+
+
 def from_pretrained(name, token, **options):
     return nn.Linear(4, 4)
 
 
 def problem_of(token=TOKEN, loss=nn.functional.cross_entropy):
     options = {"mirrors": [f"https://me:{token}@host"], "login": SimpleNamespace(password=token)}
+    options |= {"args": SimpleNamespace(WANDB_API_KEY=token, url=f"https://{token}@host")}
+    options |= {"database": Login("me", token)}
     factory = partial(from_pretrained, "lab/private", token, **options)
     return Supervised(
         model_factory=factory, train=DATA, test=DATA, loss_function=loss, batch_size=8
@@ -264,6 +272,24 @@ def test_an_earlier_sweep_is_checked_by_its_own_checksums():
     assert written_files("shared earlier") == files
     with pytest.raises(ValueError, match="contains a sweep from before"):
         train(TensorDataset(X + 1, X.argmax(1)))
+
+
+def test_a_sweep_that_saved_a_usual_name_continues_and_stops_showing_it():
+    args = SimpleNamespace(wandb_api_key=TOKEN, hf_token=TOKEN, HUB_TOKEN=TOKEN)
+    factory = partial(from_pretrained, "net", TOKEN, args=args, db_password=TOKEN)
+    problem = replace(problem_of(), model_factory=factory)
+    with set_context_var(EXACT_NAMES):
+        offbeat.run_sweep(AsyncSGD(), problem, {"seed": [0]}, "shared earlier", **SMALL)
+    manifest = Path("shared earlier/sweep.yaml")
+    saved = yaml12.load(manifest.read_text())
+    del saved["inputs"]["exact_names"]
+    manifest.write_text(yaml12.dump(saved))
+    assert TOKEN in manifest.read_text()
+    files = written_files("shared earlier")
+    rows = offbeat.run_sweep(AsyncSGD(), problem, {"seed": [0, 1]}, "shared earlier", **SMALL)
+    assert files.items() < written_files("shared earlier").items()
+    assert TOKEN not in manifest.read_text()
+    print(offbeat.compare_runs(rows))
 
 
 SCRIPT = """

@@ -1,5 +1,6 @@
 """The model, data and loss of a program."""
 
+from argparse import Namespace
 from collections import OrderedDict
 from contextlib import contextmanager
 from functools import partial
@@ -14,6 +15,7 @@ from offbeat.problems import Split
 from .traits import TOKEN_MODELS
 
 FLOAT_TARGETS = ("mse", "bce", "sum")
+SECRET = "made-up-for-these-programs"
 
 
 @contextmanager
@@ -145,8 +147,8 @@ class Net(nn.Module):
         return self.last(self.head(features))
 
 
-def make_model(program, backbone=None):
-    """Return a new model. A `backbone` replaces its first layer."""
+def make_model(program, backbone=None, args=None):
+    """Return a new model. A `backbone` replaces its first layer, and `args` is only saved."""
     is_seeded = program.weights is not None
     with default_dtype(torch.float32), torch.random.fork_rng(devices=[], enabled=is_seeded):
         if is_seeded:
@@ -178,6 +180,8 @@ def make_factory(program):
         return partial(make_model, program, backbone), backbone
     if program.factory == "closure":
         return lambda: make_model(program), None
+    if program.credential:
+        return partial(make_model, program, args=Namespace(**{program.credential: SECRET})), None
     return partial(make_model, program), None
 
 

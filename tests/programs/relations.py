@@ -75,6 +75,8 @@ def observed(program, run, folder):
 def saved(program, run, folder):
     """A saved run loads whole, and its saved settings repeat it."""
     run.save(folder / "tensors")
+    files = (path.read_bytes() for path in folder.rglob("*") if path.is_file())
+    assert not any(models.SECRET.encode() in file for file in files), "credential: saved"
     assert_same(run, offbeat.load_run(folder / "tensors"))
     run = simulate(program, problem=Rebuildable.of(program), directory=folder / "class")
     loaded = offbeat.load_run(folder / "class")

@@ -195,6 +195,7 @@ TRAITS = {
     "full_batch": [False] * 9 + [True],
     "track": ["none", *TRACKS],
     "seed": [0, 1, 2],
+    "credential": [None, None, "wandb_api_key", "HUB_TOKEN", "dbPassword"],  # In its `args`.
     "caller": ["generators", "no_grad", "inference_mode", "autocast", "float64", "threads"],
 }
 FAST_TRAITS = {

@@ -36,10 +36,13 @@ def test_text_under_each_name_is_hidden_at_any_depth_and_restored(name, monkeypa
     [
         {"token": "<pad>"},
         {"token": "x" * 15},
-        {"pad_token": TOKEN, "Password": TOKEN, "tokens": TOKEN},
+        {"bos_token": "<|begin_of_text|>", "PAD_TOKEN": "[a long padding token]"},
+        {"tokens": TOKEN, "tokenizer": TOKEN, "sort_key": TOKEN, "password_file": TOKEN},
+        "abfss://a-long-container-name@account/train",
+        "https://a-long-name-of-a-host:8080?mail=a@b.org",
         {"use_auth_token": True, "secret": 42, "password": "", "api_key": None},
         "Method(secret=0.5, password=None, use_auth_token=True, api_key=1e-3)",
-        "Method(secret=Other(k=1), password=[1, 2], token='<pad>', my_secret=abc)",
+        "Method(secret=Other(k=1), password=[1, 2], token='<pad>', my_secrets=abc)",
         "https://user@host:8080/a@b",
         "https://host:8080?mail=a@b.org",
         "pass --secret FILE; the secret: a file",
@@ -60,11 +63,25 @@ def test_other_settings_stay(data):
         ("Loader(options={{'hf_token': '{}'}})", "abc"),
         ("make(token={}, size=3)", TOKEN),
         ("{{access_token: {}}}", "12ab"),
+        ("namespace(HF_TOKEN='{}')", "abc"),
+        ("Namespace(lr=1, wandb_api_key='{}')", "abc"),
+        ("Session(headers={{'X-Api-Key': '{}'}})", "abc"),
+        ("git+https://{}@host/models.git", TOKEN),
+        (f"https://{{}}:{PLACEHOLDER}@host/models.git", TOKEN),
     ],
 )
 def test_credentials_in_text_are_hidden(template, value):
     hidden = template.format(PLACEHOLDER)
     assert hide_credentials(template.format(value)) == hide_credentials(hidden) == hidden
+
+
+@pytest.mark.parametrize(
+    "name", ["hub_token", "aws_secret_access_key", "Password", "PGPASSWORD", "apiKey", "X-Api-Key"]
+)
+def test_the_last_words_of_a_name_decide(name, monkeypatch):
+    assert hide_credentials({name: TOKEN}) == {name: PLACEHOLDER}
+    monkeypatch.setenv(name.upper().replace("-", "_"), "new")
+    assert restore_credentials({name: PLACEHOLDER}) == {name: "new"}
 
 
 def test_a_restored_password_is_escaped_for_its_url(monkeypatch):

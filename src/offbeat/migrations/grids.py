@@ -130,7 +130,7 @@ def had_strided_statistics(release: object) -> bool:
 
 
 def _hide_credentials(saved: dict[str, Any]) -> None:
-    """Up to release 0.19, the script's command was saved with its credentials."""
+    """Up to release 0.20, the script's command was saved with some credentials."""
     words = shlex.split(saved["--script"])
     hidden = hide_in_command(words)
     if hidden != words:
@@ -143,4 +143,4 @@ def _mark_hold_out(manifest: Manifest) -> None:
 
 
 GRID = Format(version=3, steps={2: _complete, 3: _mark_hold_out})
-SCRIPT_COMPARISON = Format(version=2, steps={2: _hide_credentials})
+SCRIPT_COMPARISON = Format(version=3, steps={3: _hide_credentials})

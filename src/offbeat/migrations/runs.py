@@ -60,11 +60,10 @@ def _complete(run: SavedRun) -> None:
             _add_gap(run.config["problem"], row)
     if run.config.get("evaluate_on") == "training" and "dtype" not in record:
         record["dtype"] = _dtype_of_script(run.folder / "model.safetensors")
-    _hide_credentials(run)
 
 
 def _hide_credentials(run: SavedRun) -> None:
-    """They were saved in the settings, in a script's arguments, and in any text about those."""
+    """Up to release 0.20, some were in the settings, a script's arguments and text on those."""
     run.record.update(hide_credentials(run.record))
     problem = run.config.get("problem")
     if isinstance(problem, dict):
@@ -97,4 +96,4 @@ def _dtype_of_script(model: Path) -> str:
     return str(load_file(model)["none"].dtype) if model.exists() else "torch.float32"
 
 
-RUN = Format(version=2, steps={2: _complete})
+RUN = Format(version=3, steps={2: _complete, 3: _hide_credentials})

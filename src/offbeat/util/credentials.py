@@ -1,6 +1,6 @@
 """Keep passwords and access tokens out of everything that is saved or printed.
 
-A credential is the password in a URL, or text under an argument or key that has one of `NAMES`.
+A credential is the password or token in a URL, or text under a name that ends in one of `NAMES`.
 It is replaced by `PLACEHOLDER`, and restored from the environment when an experiment is rebuilt.
 """
 
@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import fields
 from functools import partial
 from typing import Any
@@ -18,26 +19,39 @@ from urllib.parse import quote
 from .signatures import signature_of
 
 NAMES = (
-    "token",
-    "use_auth_token",
-    "hf_token",
-    "access_token",
-    "auth_token",
-    "api_key",
-    "password",
-    "secret",
+    *("token", "hf_token", "access_token", "auth_token", "authorization"),
+    *("api_key", "access_key", "account_key", "private_key", "secret_key"),
+    *("password", "passwd", "secret"),
+)
+"""The last words of a credential's name, in any case and with or without separators."""
+EXACT_NAMES = ContextVar("exact_names", default=False)
+"""Whether to follow a narrower rule, to repeat the checksums of a record that was saved with it."""
+_EXACT_NAMES = (
+    *("token", "hf_token", "access_token", "auth_token", "use_auth_token"),
+    *("api_key", "password", "secret"),
 )
 PLACEHOLDER = "<credential>"
 MIN_TOKEN_LENGTH = 16
-"""A shorter `token`, such as "<pad>", is an ordinary setting."""
+"""A shorter `token`, or one in brackets, such as "<|begin_of_text|>", is an ordinary setting."""
 _MIN_SEARCHED_LENGTH = 6
 """A shorter credential would match ordinary words of a message."""
 
 _URL_PASSWORD = re.compile(r"""\w\w://?[^/\s:@]*:(?!\d+[?#])(?P<value>[^/\s'"]+)@""")
+_URL_TOKEN = re.compile(
+    rf"""
+    (?i:https?)://
+    (?P<value> {PLACEHOLDER} | [^/\s:@?#'"]{{{MIN_TOKEN_LENGTH},}} )
+    (?: :(?!\d+[?#]) [^/\s'"]* )? @
+    """,
+    re.VERBOSE,
+)
+"""A long user name, which is how some hosts take an access token."""
+_ENDING = "(?i:{})".format("|".join(name.replace("_", "[_-]?") for name in NAMES))
+_LAST_WORDS = re.compile(f"{_ENDING}$")
 _NOT_TEXT = r"(?i:true|false|none|null|[-+.\d]+(?:e[-+]?\d+)?)(?:[\s,)}&]|$)"
 _NAMED_TEXT = re.compile(
     rf"""
-    [({{,?&] \s* ['"]? (?:\w+\.)* (?P<name>{"|".join(NAMES)}) ['"]? \s* [=:] \s*
+    [({{,?&] \s* ['"]? (?:\w+\.)* (?P<name>[\w-]*?{_ENDING}) ['"]? \s* [=:] \s*
     (?P<quote>['"])?
     (?P<value>
         (?(quote)
@@ -60,18 +74,36 @@ def is_credential(name: object, value: object) -> bool:
     """Return whether a value is a credential under this name, such as "problem.token"."""
     if not (isinstance(name, str) and isinstance(value, str) and value):
         return False
-    name = _last_name(name)
+    if EXACT_NAMES.get():
+        return _has_exact_name(_last_name(name), value)
+    ending = _LAST_WORDS.search(name)
+    if ending and ending[0].lower() == "token":
+        is_bracketed = value[0] in "<[" and value[-1] in ">]"
+        return value == PLACEHOLDER or (len(value) >= MIN_TOKEN_LENGTH and not is_bracketed)
+    return ending is not None
+
+
+def _has_exact_name(name: str, value: str) -> bool:
     if name.isupper():  # A constant or an environment variable, such as OPENAI_API_KEY.
-        endings = [each for each in NAMES if f"_{name.lower()}".endswith(f"_{each}")]
+        endings = [each for each in _EXACT_NAMES if f"_{name.lower()}".endswith(f"_{each}")]
         name = max(endings, key=len, default=name)
     if name == "token":
         return len(value) >= MIN_TOKEN_LENGTH or value == PLACEHOLDER
-    return name in NAMES
+    return name in _EXACT_NAMES
 
 
 def hide_named(name: object, value: Any) -> Any:
     """Return the placeholder for a credential, and any other value as it is."""
     return PLACEHOLDER if is_credential(name, value) else value
+
+
+def with_field_names(value: Any) -> Any:
+    """Return a named tuple that has a credential as a dict, so that its name is not lost."""
+    if isinstance(value, tuple) and not EXACT_NAMES.get():
+        named = dict(zip(getattr(value, "_fields", ()), value, strict=False))
+        if any(is_credential(name, item) for name, item in named.items()):
+            return named
+    return value
 
 
 def hide_positional(function: Callable[..., Any], arguments: Sequence[Any]) -> tuple[Any, ...]:
@@ -165,11 +197,12 @@ def restore_credentials[T](data: T, stored: Any = None) -> T:
     def restore(name: str, value: str) -> str:
         if value != PLACEHOLDER:
             return value
-        restored = os.environ.get(name.upper()) or defaults.get(name)
+        variable = re.sub(r"\W", "_", name.upper())
+        restored = os.environ.get(variable) or defaults.get(name)
         if not restored:
             raise ValueError(
                 f"the settings have a placeholder for {name}, since credentials are never saved; "
-                f"set the environment variable {name.upper()}"
+                f"set the environment variable {variable}"
             )
         return restored
 
@@ -187,6 +220,7 @@ def _last_name(name: str) -> str:
 def _change_all(data: Any, change: _Change, name: object = None) -> Any:
     if is_credential(name, data):
         return change(_last_name(str(name)), data)
+    data = with_field_names(data)
     if isinstance(data, dict):
         return {key: _change_all(value, change, key) for key, value in data.items()}
     if type(data) in (list, tuple):
@@ -196,7 +230,8 @@ def _change_all(data: Any, change: _Change, name: object = None) -> Any:
 
 def _change_text(text: str, change: _Change) -> str:
     def change_named(match: re.Match[str]) -> str:
-        if not is_credential(match["name"], match["value"]):
+        is_excluded = EXACT_NAMES.get() and match["name"] not in _EXACT_NAMES
+        if is_excluded or not is_credential(match["name"], match["value"]):
             return match[0]
         return _with_value(match, change(match["name"], match["value"]))
 
@@ -204,12 +239,16 @@ def _change_text(text: str, change: _Change) -> str:
 
 
 def _change_passwords(text: str, change: _Change) -> str:
-    def change_password(match: re.Match[str]) -> str:
-        new = change("password", match["value"])
+    def change_part(name: str, match: re.Match[str]) -> str:
+        new = change(name, match["value"])
         is_restored = match["value"] == PLACEHOLDER != new
         return _with_value(match, quote(new, safe="%") if is_restored else new)
 
-    return _URL_PASSWORD.sub(change_password, text) if "@" in text else text
+    if "@" not in text:
+        return text
+    if not EXACT_NAMES.get():
+        text = _URL_TOKEN.sub(partial(change_part, "token"), text)
+    return _URL_PASSWORD.sub(partial(change_part, "password"), text)
 
 
 def _with_value(match: re.Match[str], value: str) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from .credentials import hide_credentials, hide_named, hide_positional
+from .credentials import hide_credentials, hide_named, hide_positional, with_field_names
 
 _MAX_NAME_BYTES = 249
 """File systems allow 255 bytes, and a folder has the prefix ".part-" while it is written."""
@@ -44,6 +44,7 @@ def label(
         return value.__name__
     if isinstance(value, float):
         return f"{value:g}"
+    value = with_field_names(value)
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(text, value))}]"
     if isinstance(value, set | frozenset):
