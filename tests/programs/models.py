@@ -61,6 +61,13 @@ class TimeFirst(nn.Module):
         return torch.stack([logits, logits / 2])
 
 
+class Rounded(nn.Module):
+    """Returns what a last layer under autocast would."""
+
+    def forward(self, logits):
+        return logits.bfloat16()
+
+
 class ReadsStorage(nn.Module):
     """Depends on where its parameter lies in its storage."""
 

@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import offbeat
 from offbeat.methods import METHODS, SGD, SyncSGD
-from offbeat.problems import IID, shard
+from offbeat.problems import IID, Split, evaluate_model, shard
 from offbeat.schedule import TorchSchedule
 
 from . import calls, models
@@ -118,6 +118,29 @@ def held_out(program, run, folder):
     if program.validation > 0.3:
         classes = {k % 3 for k in set(range(program.size)) - set(data.indices.tolist())}
         assert len(classes) == 3, "hold-out: lacks a class"
+
+
+def autocast(program, run, folder):
+    """Outputs that only an autocast has rounded to 16 bits have a loss in float32."""
+    if not program.autocast or program.dtype != "float32" or program.loss not in ("ce", "smooth"):
+        return
+    model = nn.Sequential(run.model(), models.Rounded())
+    inputs, targets = models.tensors(program, "test")
+    found = evaluate_model(calls.problem_of(program), model, Split(inputs, targets))["loss"]
+    with torch.no_grad():
+        loss = float(models.loss_of(program)(model(inputs).float(), targets))
+    assert abs(found - loss) <= 2e-4 * loss, f"16-bit outputs: {found}, not {loss}"
+
+
+def batch_sizes(program, run, folder):
+    """Of two batch sizes, one is ranked first by the loss unless the loss is a sum."""
+    if "bn" in program.model or program.full_batch:
+        return  # Batch norm's statistics depend on the size, too.
+    problem = calls.problem_of(program)
+    sizes = (program.batch, program.batch - 2)
+    runs = [simulate(program, problem=dataclasses.replace(problem, batch_size=n)) for n in sizes]
+    answer = offbeat.compare_runs(runs, varying=["problem.batch_size"], target="loss").answer
+    assert ("cannot be compared" in answer) == (program.loss == "sum"), f"batch sizes: {answer}"
 
 
 def like_a_loop(program, run, folder):
@@ -291,7 +314,17 @@ def real(program, run, folder):
     assert torch.equal(run.vector, offbeat.replay(folder).vector), "replay: differs"
 
 
-IN_EVERY_TEST_RUN = (saved, reported, held_out, like_a_loop, skipped, isolated, spelled, subclassed)
-ALL = (plain, live, resumed, swept, observed, *IN_EVERY_TEST_RUN, changed, real)
+IN_EVERY_TEST_RUN = (
+    saved,
+    reported,
+    held_out,
+    autocast,
+    like_a_loop,
+    skipped,
+    isolated,
+    spelled,
+    subclassed,
+)
+ALL = (plain, live, resumed, swept, observed, batch_sizes, *IN_EVERY_TEST_RUN, changed, real)
 MAY_BE_REFUSED = (like_a_loop, real)
 """The relations that change the program, so that offbeat may refuse it."""

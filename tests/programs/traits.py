@@ -160,6 +160,7 @@ TRAITS = {
     "extra": [None, "sequential", "sequential", "frozen", "unused", "strided", "pairs"],
     "outputs": ["batch_first"] * 3 + ["time_first"],
     "dtype": ["float32"] * 5 + ["float64", "float64", "bfloat16"],
+    "autocast": [False] * 3 + [True],  # In the last layer, for the relation `autocast`.
     "extra_state": [None] * 8 + ["tensor", "dict"],
     "factory": ["partial", "partial", "closure", "eval_mode", "same_instance", "loaded_backbone"],
     "state": [None] * 5 + ["counter", "history", "loss"],

@@ -36,6 +36,7 @@ from .storage.directory import (
 )
 from .storage.replacement import start_replacing
 from .storage.sampled import keep_sampled_points
+from .tuning.batch_sizes import require_comparable_trials
 from .tuning.margin_race import as_margin_race
 from .tuning.options import SearchOptions
 from .tuning.race import as_race
@@ -237,6 +238,8 @@ class ComparisonRunner:
             finals = len(self.plan.entries) * len(self.plan.seeds)
             self.counter.total = max(self.counter.total, finished + len(tasks) + finals)
         trials = iter(_collect_results(tasks, executor.run_trials(tasks), self._trials))
+        for label in dict.fromkeys(search.label for search, _ in proposals):
+            require_comparable_trials(self._trials[label], self.plan.goal.metric)
         return [score_rate([next(trials) for _ in seeds]) for seeds in seeds_of]
 
 

@@ -6,6 +6,7 @@ needs no step here.
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -96,7 +97,7 @@ def with_rows(
 
 def complete_trial(result: Mapping[str, Any]) -> dict[str, Any]:
     """Return a tuning trial's result with the fields that later releases added."""
-    return {"settings": (), "_has_rising_loss": False, **result}
+    return {"settings": (), "_has_rising_loss": False, "_initial_loss": math.nan, **result}
 
 
 def was_target_given(target: str, manifest: Mapping[str, Any]) -> bool:

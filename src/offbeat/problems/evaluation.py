@@ -14,12 +14,15 @@ import torch
 from torch import Tensor, nn
 
 from offbeat.problems.batch import call_model
+from offbeat.problems.joining import copied
 from offbeat.problems.larger_batches import checked_batch_size
 from offbeat.problems.means import BatchMean, as_number, batch_mean, combine, is_number
 from offbeat.problems.metric_functions import Metric, MetricFunctions
 from offbeat.problems.problem import Accumulator, Problem
 from offbeat.problems.samples import Samples, Split
 
+from ..util.devices import is_out_of_memory
+from ..util.random_state import keeping_random_state
 from ..util.torch_private import tree_leaves, tree_map
 
 MAX_BATCH = 512
@@ -121,7 +124,12 @@ def split_metrics(
     collected = MetricFunctions(problem, model, samples, functions)
     parts: list[BatchMean[dict[str, float]] | None] = []
     values: dict[str, float] = {}
+    widens: bool | None = None
     for outputs, targets, count in _outputs(model, samples, batch_size):
+        if widens is None:
+            widens = _takes_float32(problem, model, outputs, targets)
+        if widens:
+            outputs = tree_map(_widened, outputs)
         for accumulator in accumulators:
             if isinstance(accumulator, nn.Module):
                 accumulator.to(device_of(outputs))
@@ -172,6 +180,30 @@ def _outputs(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[An
             outputs = _unsqueezed(outputs, previous)
         previous = outputs
         yield outputs, targets, count
+
+
+def _takes_float32(problem: Problem, model: nn.Module, outputs: Any, targets: Any) -> bool:
+    """Return whether only the outputs have 16 bits, as with an autocast in `forward`."""
+    if not any(map(_has_16_bits, tree_leaves(outputs))):
+        return False
+    if any(map(_has_16_bits, [*model.parameters(), *tree_leaves(targets)])):
+        return False
+    try:
+        with keeping_random_state():
+            problem.loss(*copied((tree_map(_widened, outputs), targets)))
+    except RuntimeError as error:  # The loss has 16-bit tensors of its own, such as class weights.
+        if is_out_of_memory(error):  # Free memory must not decide how a result rounds.
+            raise
+        return False
+    return True
+
+
+def _widened(leaf: Any) -> Any:
+    return leaf.float() if _has_16_bits(leaf) else leaf
+
+
+def _has_16_bits(leaf: object) -> bool:
+    return isinstance(leaf, Tensor) and leaf.dtype in (torch.float16, torch.bfloat16)
 
 
 def _unsqueezed(outputs: Any, previous: Any) -> Any:

@@ -76,10 +76,14 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
                 "baseline": entry in baselines and len(ranking.groups) > 1 and is_timed,
                 "unfinished": sum(bool(incomplete(run)) for run in entry.runs),
                 "shown": shows_all or place <= SHOWN_METHODS or entry in baselines,
-                "cells": [(str(place), place), *(column.cells[k] for column in columns)],
+                "cells": [
+                    (rank, place),
+                    *(column.cells[k] for column in columns),
+                ],
             }
             for place, k in enumerate(ranking.order, 1)
             for entry in [table.entries[k]]
+            for rank in [str(place) if table.is_rankable else ""]
         ],
     }
 

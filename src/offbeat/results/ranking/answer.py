@@ -10,6 +10,7 @@ from functools import cached_property
 from ...experiments.description import Description
 from ...methods import DelayCompensatedSGD
 from ...methods.capabilities import DELAY_ADVICE, UNSEEN_DELAY
+from ...runs.batch_losses import OTHER_METRIC
 from ...runs.curves import failure_label
 from ...runs.naming import LR_SETTING, setting_label
 from ...util.notices import NoteKind, for_caller, of_kind, with_advice, without_advice
@@ -29,10 +30,8 @@ class Standings:
 
     @cached_property
     def _contest(self) -> Contest:
-        """Time ranks if a run reached the target, or if there is none and budgets stop at one."""
         table = self.table
-        by_time = table.is_target_reached if table.has_target else table.thresholds
-        return ByTime(table) if by_time else ByFinalValue(table)
+        return ByTime(table) if table.is_ranked_by_time else ByFinalValue(table)
 
     @property
     def order(self) -> list[int]:
@@ -42,7 +41,8 @@ class Standings:
     @property
     def fastest(self) -> Entry | None:
         """The entry that is faster than all of its rivals, if the seeds show that."""
-        return self._contest.fastest if isinstance(self._contest, ByTime) else None
+        contest = self._contest
+        return contest.fastest if isinstance(contest, ByTime) and self.table.is_rankable else None
 
     @property
     def answer(self) -> str:
@@ -88,6 +88,9 @@ class Standings:
             if math.isnan(number):
                 return [f"{best.label} {'diverged' if cell == 'diverged' else 'has no result'}"]
             return [f"{best.label} ends at {contest.metric} {cell}"]
+        if not table.is_rankable:
+            advice = f"pass compare_runs a target on {OTHER_METRIC}, such as 'f1>=0.8'"
+            return [with_advice("No row is ranked first by the loss", advice)]
         if all(entry.can_mislead for entry in contest.ranked):
             return ["No method is ranked first, since every result can mislead"]
         if table.goal is None and isinstance(contest, ByFinalValue):

@@ -11,6 +11,7 @@ from statistics import fmean
 from ...experiments.metrics import GAP, Metrics
 from ...experiments.saved import held_experiment
 from ...experiments.work import Work, work_of
+from ...runs.batch_losses import LOSS_METRICS, Start, start_of
 from ...runs.curves import PERCENT_METRICS, caveats, is_percent, metric_label
 from ...runs.naming import setting_label
 from ...runs.outcome import BARELY_TRAINED, MISSED_TARGET, barely_trained, summarize_labels
@@ -38,6 +39,7 @@ class Outcome:
         labels: its warnings, such as "ended off the target".
         resolution: for the metrics that end at an evaluation, the gap between two evaluations.
         met_accuracy: whether it stopped at the accuracy of its budget.
+        start: its initial loss, if that is known.
     """
 
     seed: object
@@ -46,6 +48,7 @@ class Outcome:
     labels: Sequence[str]
     resolution: Mapping[str, float] = field(default_factory=dict[str, float])
     met_accuracy: bool = False
+    start: Start | None = None
 
     def failure(self, metric: str) -> str:
         """Return why the run cannot be part of an estimate, or ""."""
@@ -112,6 +115,7 @@ class Design:
         time_notes: caveats that apply only to the metrics `*_to_target`.
         metric_notes: a caveat for each metric, which may be "".
         has_own_rates: whether a variant's learning rate was selected for it.
+        of_loss: the metrics that depend on the scale of the loss.
     """
 
     variants: list[Variant]
@@ -126,6 +130,7 @@ class Design:
     time_notes: Sequence[str] = ()
     metric_notes: Mapping[str, str] = field(default_factory=dict[str, str])
     has_own_rates: bool = False
+    of_loss: Collection[str] = LOSS_METRICS
 
 
 def evaluation_spacing(rows: Sequence[Metrics]) -> dict[str, float]:
@@ -185,6 +190,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         time_notes=standings._tuning_notes(),
         metric_notes={name: table.latest_note([name]) for name in titles},
         has_own_rates=have_own_rates(entries),
+        of_loss=[*LOSS_METRICS, *(_TO_TARGET.values() if table.measure in LOSS_METRICS else ())],
     )
 
 
@@ -202,7 +208,8 @@ def _variant(entry: Entry, record: Record) -> Variant:
             labels = labels[:1]
         if barely_trained(run):
             labels.append(BARELY_TRAINED)
-        outcomes.append(Outcome(seed, metrics, run.error, labels, resolution, met_accuracy))
+        start = start_of(run.description, run.metrics)
+        outcomes.append(Outcome(seed, metrics, run.error, labels, resolution, met_accuracy, start))
     outcomes += _failures(record.errors)
     if entry.error and not any(each.error for each in outcomes):  # The failure left no run.
         outcomes = _failures([entry.error])

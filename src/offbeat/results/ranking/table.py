@@ -12,6 +12,7 @@ from ...charts.summary import Summary, format_alike
 from ...experiments.description import Description, has_staleness
 from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
+from ...runs.batch_losses import INCOMPARABLE_NOTE, LOSS_METRICS, are_incomparable, start_of
 from ...runs.budget_rule import mixed_rule_notes
 from ...runs.curves import (
     EPOCHS_FACT,
@@ -323,10 +324,29 @@ class ResultsTable:
         varied = [name for record in records for name in (*record.varied, *record.free)]
         return data_notes(self.runs, varied, [name for each in records for name in each.tuned])
 
+    @cached_property
+    def has_incomparable_losses(self) -> bool:
+        """Whether the rows have batch sizes that give the loss different scales."""
+        return are_incomparable(start_of(run.description, run.metrics) for run in self.runs)
+
+    @property
+    def is_ranked_by_time(self) -> bool:
+        """Time ranks if a run reached the target, or if there is none and budgets stop at one."""
+        return self.is_target_reached if self.has_target else bool(self.thresholds)
+
+    @property
+    def is_rankable(self) -> bool:
+        """Whether the metric that would rank the rows has the same scale in all of them."""
+        has_thresholds = self.is_ranked_by_time and not self.has_target
+        metrics = [each.metric for each in self.thresholds] if has_thresholds else [self.measure]
+        return set(metrics).isdisjoint(LOSS_METRICS) or not self.has_incomparable_losses
+
     @property
     def comparison_notes(self) -> list[str]:
         """Notes on the data, rows that barely trained, the tuning, and an unused target."""
         notes = list(self.data_notes)
+        if self.has_incomparable_losses:
+            notes.append(INCOMPARABLE_NOTE)
         untrained: list[str] = []
         for name, entry in self._complete_entries():
             count = sum(map(barely_trained, entry.runs))

@@ -47,6 +47,8 @@ class Trial:
     settings: Settings = ()
     _has_rising_loss: bool = field(default=False, repr=False, compare=False)
     """Whether the loss ended above its start."""
+    _initial_loss: float = field(default=math.nan, repr=False, compare=False)
+    """The training loss at its start, if that was evaluated."""
 
     __eq__ = have_equal_fields
 

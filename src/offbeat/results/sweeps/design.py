@@ -26,6 +26,7 @@ def design_of_sweep(sweep: Rows) -> Design:
                 list(filter(None, [row.shortfall, BARELY_TRAINED if row.barely_trained else ""])),
                 _cell_spacing(sweep, row.cell) if row.stop == ACCURACY_REACHED else {},
                 met_accuracy=row.stop == ACCURACY_REACHED,
+                start=row._start,
             )
             for row in group.rows
         ]

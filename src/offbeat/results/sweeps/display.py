@@ -10,6 +10,7 @@ from ...charts.model import Chart, Exhibits, Kind, Panel, Table
 from ...charts.summary import Summary, format_alike
 from ...experiments.work import EQUAL_TIME_NOTE, Work, untimed_differences
 from ...grid.cell_names import Links, followers
+from ...runs.batch_losses import INCOMPARABLE_NOTE, LOSS_METRICS, are_incomparable
 from ...runs.curves import PERCENT_METRICS, metric_label
 from ...runs.naming import setting_label, value_words
 from ...runs.setting_text import legend_label
@@ -280,6 +281,8 @@ class Display:
             sentences.append(f"Means include only finished runs: {finished} of {len(self.rows)}.")
         if "seconds" in metrics and untimed_differences(set(self.works.values())):
             sentences.append(f"{EQUAL_TIME_NOTE}.")
+        if not set(metrics).isdisjoint(LOSS_METRICS) and self._has_incomparable_losses:
+            sentences.append(f"{INCOMPARABLE_NOTE}.")
         if raised := sum(failure_of(row.error).is_exception for row in self.rows):
             sentences.append(f"Unfinished: {raised} of {len(self.rows)} runs raised an exception.")
         losses = sorted(row.get("train_loss") for row in self.rows if not row.error)
@@ -291,6 +294,10 @@ class Display:
             sentences.append(f"No best value in {count} of {total} combinations: {NONE_REMAINS}.")
         sentences.append(self._untrained_note)
         return " ".join(filter(None, [*sentences, self.shortfall, self.selection.note]))
+
+    @cached_property
+    def _has_incomparable_losses(self) -> bool:
+        return are_incomparable(row._start for row in self.rows)
 
     @property
     def _untrained_note(self) -> str:

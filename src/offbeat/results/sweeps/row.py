@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from ...charts.summary import Summary
 from ...experiments.description import describe_saved
 from ...experiments.metrics import COLUMNS, GAP, PENALTY
+from ...runs.batch_losses import Start, start_of
 from ...runs.curves import budget_miss
 from ...runs.files import read_cell_run, read_metrics
 from ...runs.naming import without_replaced
@@ -63,6 +64,7 @@ class Row:
     shortfall: str = ""
     notes: tuple[str, ...] = ()
     barely_trained: bool = False
+    _start: Start | None = field(default=None, repr=False, compare=False)
 
     __eq__ = have_equal_fields
 
@@ -150,10 +152,11 @@ def fill_missing_fields(row: Row, folder: Path) -> Row:
     upgraded = dict(saved)
     with suppress(AttributeError, KeyError, OSError, TypeError, ValueError):
         cell = read_cell_run(folder, [upgraded])
+        description = describe_saved(cell.config, cell.record.get("description"))
+        evaluations = read_metrics(folder / "metrics.csv")
+        row = replace(row, _start=start_of(description, evaluations))
         if not row.error and row.shortfall not in SHORTFALL_LABELS:
-            problem = describe_saved(cell.config, cell.record.get("description")).problem
-            is_flat = has_flat_loss(read_metrics(folder / "metrics.csv"), problem)
-            row = replace(row, barely_trained=is_flat)
+            row = replace(row, barely_trained=has_flat_loss(evaluations, description.problem))
     added = {name: value for name, value in upgraded.items() if name not in saved}
     return replace(row, others={**row.others, **added})
 
