@@ -143,6 +143,24 @@ def batch_sizes(program, run, folder):
     assert ("cannot be compared" in answer) == (program.loss == "sum"), f"batch sizes: {answer}"
 
 
+def current_rate(program, run, folder):
+    """A method reads the same learning rate before and after its step."""
+    pairs = []
+
+    @dataclasses.dataclass(frozen=True, kw_only=True)
+    class Reader(offbeat.Method):
+        synchronous = bool(program.number % 2)
+
+        async def step(self, node):
+            gradient = await node.gradient()
+            before = node.optimizer.lr
+            node.apply(gradient)
+            pairs.append((before, node.optimizer.lr))
+
+    simulate(program, method=Reader())
+    assert all(before == after for before, after in pairs), f"learning rate: {pairs}"
+
+
 def like_a_loop(program, run, folder):
     """Synchronous SGD equals a plain loop over the workers' batches.
 
@@ -325,6 +343,17 @@ IN_EVERY_TEST_RUN = (
     spelled,
     subclassed,
 )
-ALL = (plain, live, resumed, swept, observed, batch_sizes, *IN_EVERY_TEST_RUN, changed, real)
+ALL = (
+    plain,
+    live,
+    resumed,
+    swept,
+    observed,
+    batch_sizes,
+    current_rate,
+    *IN_EVERY_TEST_RUN,
+    changed,
+    real,
+)
 MAY_BE_REFUSED = (like_a_loop, real)
 """The relations that change the program, so that offbeat may refuse it."""

@@ -65,8 +65,6 @@ class DeMo(Method):
 
     async def step(self, node: Node) -> None:
         gradient = await node.gradient()
-        # Advance the schedule now, because the momentum needs this step's learning rate.
-        node.optimizer.scale(node.schedule.factor(node.samples))
         memory = node.state(ErrorMemory)  # Its `error` is e_i, the momentum that is still unsent.
         momentum = gradient.vector * node.optimizer.rates
         if memory.error is not None:

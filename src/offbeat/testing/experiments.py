@@ -12,10 +12,17 @@ from torch import Tensor, nn
 
 from ..cluster import Cluster
 from ..core.method import Method
+from ..experiments.description import learning_rate
 from ..experiments.experiment import Budget, Experiment
 from ..problems import LeastSquares
 from ..runs.run import Run
 from ..simulator.simulation import Simulation
+from ..util.errors import Failure, failure_of
+
+_ZERO_RATE = (
+    "this check begins with a learning rate of zero, as a warm-up does, so if the method divides "
+    "by the rate, skip that while it is zero"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +79,13 @@ def small_experiment(
 
 def simulated(experiment: Experiment) -> Run:
     """Simulate an experiment, assert that it succeeds and return the run."""
-    run = Simulation(experiment).run()
+    simulation = Simulation(experiment)
+    has_zero_rate = learning_rate(experiment) * simulation.setup.schedule.factor(0) == 0
+    run = simulation.run()
+    if run.error and has_zero_rate:
+        is_diverged = failure_of(run.error) is Failure.DIVERGED  # It advises a lower rate.
+        cause = run.error.partition("; ")[0] if is_diverged else run.error
+        raise AssertionError(f"{cause}; {_ZERO_RATE}")
     assert run.error is None, run.error
     return run
 

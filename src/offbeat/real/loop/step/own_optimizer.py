@@ -117,6 +117,9 @@ class OwnOptimizer(ExternalOptimizer):
 
     # Stepping
 
+    def scale(self, scale: float) -> None:
+        self._scale = scale  # The user's groups keep their rates outside `step`.
+
     def step(self, gradient: Dense, scale: float = 1.0) -> None:
         if self._trained.binding.is_in_use:
             raise RuntimeError(
