@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
 
-from offbeat import methods, reestimate_statistics
+from offbeat import RunError, methods, reestimate_statistics
 from tests.support.ddp_parity import (
     Embedded,
     Experts,
@@ -48,7 +48,10 @@ def changing_gradients_before_they_are_averaged_is_refused(rank):
     def replace(model):
         model[0].bias.grad = model[0].bias.grad.sign()
 
-    for change in (clip, replace):
+    def write_data(model):
+        model[0].weight.grad.data[0, 0] += 1e-3
+
+    for change in (clip, replace, write_data):
         model = mlp()
         with distribute(model, sgd(model)) as optimizer:
             train(model, optimizer, rank, range(2))
@@ -61,6 +64,37 @@ def changing_gradients_before_they_are_averaged_is_refused(rank):
     with distribute(model, sgd(model), sync_gradients=False) as optimizer:
         clipped(model, optimizer, rank)
     assert is_same_on_all_ranks(flat(model))
+
+
+@case
+def a_later_write_to_grad_data_is_refused_in_the_hundredth_step(rank):
+    with distribute(model := mlp(), sgd(model)) as optimizer:
+        train(model, optimizer, rank, range(10))
+        with pytest.raises(ValueError, match="pass sync_gradients=True"):
+            train(model, optimizer, rank, range(99), lambda: model[0].bias.grad.data.add_(1e-6))
+        assert optimizer.completed_steps == 99
+
+
+@case
+def a_rank_whose_gradients_stay_learns_why_another_has_left(rank):
+    def clamp():
+        model[0].bias.grad.data.clamp_(max=1e9 if rank else -1e9)
+
+    with (
+        pytest.raises(RunError if rank else ValueError, match="pass sync_gradients=True"),
+        distribute(model := mlp(), sgd(model)) as optimizer,
+    ):
+        train(model, optimizer, rank, range(1), clamp)
+
+
+@case
+def a_scaler_may_unscale_gradients_before_they_are_averaged(rank):
+    scaler = torch.amp.GradScaler("cpu")
+    with distribute(model := mlp(), sgd(model)) as optimizer:
+        scaler.scale(model(batch(rank, 0)[0]).mean()).backward()
+        scaler.unscale_(optimizer)
+        scaler.step(optimizer)
+        assert optimizer.completed_steps == 1
 
 
 @case

@@ -343,7 +343,7 @@ class MethodTrainer(RankTrainer):
         if self._in_lockstep and self._discarded.begin_step():
             return False  # `zero_grad()` has already taken this step.
         if self._in_lockstep:
-            self.averager.require_unchanged()
+            self.averager.require_unchanged(self._proxy, self.channel)
         is_averaged = self._in_lockstep and self.averager.consume()
         with self._stepping():
             is_taken = overflow is None or not self.membership.skips_step(overflow=bool(overflow))

@@ -287,7 +287,8 @@ class DDPGroupTrainer(RankTrainer):
         self.mark_stepped()
         self._average_within_worker()
         if not self._has_global_mean:
-            self.averager.require_unchanged()
+            channel = None if self._trainer is None else self._trainer.channel
+            self.averager.require_unchanged(self._proxy, channel)
         found_inf: Tensor | None = getattr(self._proxy, "found_inf", None)
         # If the gradients of any rank have overflowed, the whole worker counts as overflowed.
         if found_inf is not None:

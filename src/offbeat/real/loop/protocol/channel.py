@@ -17,11 +17,16 @@ from ....core.suspensions import PeerLost
 from ....methods.elastic import supports_min_workers
 from ....util.errors import RunError
 from ...host.host import Host
-from .control_messages import Joined, Left, Paused
+from .control_messages import ChangedGradients, Joined, Left, Paused
 from .wait import Wait
 
 POLL_INTERVAL = 0.02
 """Seconds between checks of a condition that sends no notification."""
+CHANGED_GRADIENTS = (
+    "the loop changed the gradients before they were averaged, so clipping would act on each "
+    "worker's own gradient, and not on the mean as under DDP; to change the mean, pass "
+    "sync_gradients=True to distribute(), and otherwise sync_gradients=False"
+)
 
 
 class RankGone(RunError):
@@ -97,6 +102,10 @@ class Channel:
         rank, method = self.host.placement[node], self.host.scheduler.method
         need = "its parameter server" if node >= self.size else f"every {self.unit}"
         hint = "; set min_workers to continue without it" if supports_min_workers(method) else ""
+        # The same clipping may have changed nothing here. Others may have left because of it.
+        refused = [other for other in range(self.size) if self.has_unread(ChangedGradients, other)]
+        if refused:
+            hint = f"; on {self.unit} {refused[0]}, {CHANGED_GRADIENTS}"
         return RunError(
             f"{self.unit} {rank} {self.host.executor.absence(rank)}, and {type(method).__name__} "
             f"needs {need}{hint}"

@@ -28,6 +28,11 @@ class Overflow:
 
 
 @message
+class ChangedGradients:
+    """The sender's `step()` has refused gradients that its loop changed before averaging."""
+
+
+@message
 class Counts:
     """The node messages that the sender has sent and received. The sender has stopped stepping."""
 

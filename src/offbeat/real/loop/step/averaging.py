@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
@@ -21,11 +22,18 @@ from ....tensors.parameters import PiecewiseVector
 from ....util.torch_private import ACCUMULATION_HOOKS, after_backward, current_autograd_node
 from ...host.devices import without_autocast
 from ..model.buffers import BufferBroadcast, SharedBuffers
+from ..model.dtensors import local
 from ..model.trained_parameters import TrainedParameters
-from ..protocol.channel import Channel
+from ..protocol.channel import CHANGED_GRADIENTS, Channel
+from ..protocol.control_messages import ChangedGradients
 from ..protocol.operation_counts import OperationCounts
 from ..protocol.torch_collectives import TorchCollectives
 from .reducer import Reducer, start_mean, wait_for_mean
+
+FIRST_CHECKED_STEPS = 10
+CHECK_EVERY = 100
+"""Checksums read all gradients twice and wait for the device, so most steps have none."""
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class BackwardAverager(ABC):
@@ -55,6 +63,9 @@ class BackwardAverager(ABC):
         self._is_watching = False
         self._versions: dict[Tensor, tuple[int, int] | None] = {}
         """The version of each `.grad` that this step's backward passes left, if it is watched."""
+        self._checksums: dict[Tensor, Tensor | None] = {}
+        """In some steps, also their checksums, since a write to `.grad.data` keeps the version."""
+        self._steps = 0
         self.shared_buffers = SharedBuffers()
         """Returns the buffers that DDP would broadcast from rank 0."""
         self._has_begun = False
@@ -65,7 +76,7 @@ class BackwardAverager(ABC):
         """Replace `.grad` with the mean of all ranks, unless it is the mean already."""
         if not self._applies or self.is_averaged:
             return
-        self._versions.clear()
+        self._forget()
         self._register_hooks()
         tensors = self._trained.gradients()
         self.sample = tensors[-1].sum()
@@ -96,17 +107,38 @@ class BackwardAverager(ABC):
 
     def remember(self, parameters: Iterable[Tensor]) -> None:
         """Let `require_unchanged` check the present gradients of these parameters."""
+        is_checked = self._steps < FIRST_CHECKED_STEPS or (self._steps + 1) % CHECK_EVERY == 0
         for parameter in parameters:
             self._versions[parameter] = _gradient_version(parameter)
+            if is_checked:
+                self._checksums[parameter] = _gradient_checksum(parameter)
 
-    def require_unchanged(self) -> None:
-        """Raise ValueError if the loop has changed a gradient that `step()` has yet to average."""
-        if any(_gradient_version(p) not in (None, seen) for p, seen in self._versions.items()):
-            raise ValueError(
-                "the loop changed the gradients before they were averaged, so clipping would act "
-                "on each worker's own gradient, and not on the mean as under DDP; to change the "
-                "mean, pass sync_gradients=True to distribute(), and otherwise sync_gradients=False"
-            )
+    def require_unchanged(self, stepped: object, channel: Channel | None) -> None:
+        """Raise ValueError if the loop has changed a gradient that `step()` has yet to average.
+
+        `stepped` is the optimizer that the loop has called, on which a GradScaler sets attributes.
+        Through `channel`, the other workers learn why this one is about to leave.
+        """
+        versions = self._versions.items()
+        is_changed = any(_gradient_version(p) not in (None, seen) for p, seen in versions)
+        # `GradScaler.unscale_` also keeps the version, and gives the same result on the mean.
+        scaler = vars(stepped)
+        is_unscaled = "found_inf" in scaler and scaler.get("grad_scale") is None
+        if is_changed or (not is_unscaled and self._has_other_values()):
+            if channel is not None:
+                channel.send_to_others(ChangedGradients())
+            raise ValueError(CHANGED_GRADIENTS)
+
+    def _has_other_values(self) -> bool:
+        for parameter, seen in self._checksums.items():
+            now = _gradient_checksum(parameter)
+            if now is not None and seen is not None and not torch.equal(now, seen):
+                return True
+        return False
+
+    def _forget(self) -> None:
+        self._versions.clear()
+        self._checksums.clear()
 
     def follow_wrapper(self, syncs: bool) -> None:
         """Honor `no_sync` of a disabled DDP wrapper."""
@@ -122,7 +154,8 @@ class BackwardAverager(ABC):
 
     def consume(self) -> bool:
         """Return whether this step's gradients are already averaged, and reset the flag."""
-        self._versions.clear()
+        self._forget()
+        self._steps += 1
         averaged, self.is_averaged = self.is_averaged, False
         return averaged
 
@@ -130,7 +163,7 @@ class BackwardAverager(ABC):
         """Record that the loop clears `.grad`. Return whether averaging was left to `step()`."""
         is_left_to_step = not (self.is_averaged or self._automatic)
         self.is_averaged = False
-        self._versions.clear()
+        self._forget()
         return is_left_to_step or not self._applies
 
     def remove_hooks(self) -> None:
@@ -242,3 +275,13 @@ def _gradient_version(parameter: Tensor) -> tuple[int, int] | None:
     """Return a value that changes if `.grad` is written to or replaced, or None without one."""
     gradient = parameter.grad
     return None if gradient is None else (id(gradient), gradient._version)
+
+
+def _gradient_checksum(parameter: Tensor) -> Tensor | None:
+    """Sum the bits of `.grad` as integers, in which no change is lost to rounding."""
+    if parameter.grad is None:
+        return None
+    values = local(parameter.grad)
+    values = values.coalesce().values() if values.is_sparse else values
+    values = torch.view_as_real(values) if values.is_complex() else values
+    return values.view(_INTEGERS[values.itemsize]).sum(dtype=torch.int64)
