@@ -1,8 +1,15 @@
+from dataclasses import replace
+
 import pytest
 import torch
 
+from offbeat.experiments.config import load_experiment
+from offbeat.experiments.serialization import to_config
+from offbeat.methods import SGD
 from offbeat.problems import CharacterText, DataError, state_of_the_union
 from offbeat.problems.text import cut_sequences, shuffle_paragraphs
+from offbeat.testing import small_experiment
+from offbeat.textio import yaml12
 from tests.support.published import REAL_DATA, needs_data, one_line
 
 
@@ -109,6 +116,17 @@ def test_a_text_is_read_in_its_encoding_or_refused(tmp_path, encoding):
     assert torch.equal(problem.data().train.inputs, expected)
     with pytest.raises(DataError, match=r"line 1: not UTF-8 text; .* or set problem\.encoding"):
         CharacterText(text=path, length=9).data()
+
+
+def test_nuls_need_an_encoding_unless_an_earlier_run_trained_on_them(tmp_path):
+    path = written(tmp_path, ("a slow worker\n" * 40).encode("utf-16-le"))
+    with pytest.raises(DataError, match=r"has NUL characters.* such as utf-16-le, or to utf-8"):
+        CharacterText(text=path, length=9).data()
+    decoded, raw = (CharacterText(text=path, length=9, encoding=e) for e in ("utf-16-le", "utf-8"))
+    assert 1.9 < len(raw.data().train) / len(decoded.data().train) < 2.1
+    saved = to_config(small_experiment(SGD(), workers=1, problem=replace(raw, encoding=None)))
+    (config := tmp_path / "experiment.yaml").write_text(yaml12.dump({"format": 2} | saved))
+    assert len(load_experiment(config).problem.data().train) == len(raw.data().train)
 
 
 def test_missing_text_file_is_reported(tmp_path):

@@ -56,7 +56,6 @@ def _write_out_defaults(settings: Config) -> None:
         settings["budget"].setdefault("counts", "begun")
     if isinstance(settings["cluster"], dict):
         settings["cluster"].setdefault("backward", 0.0)
-    add_encoding(settings)
     _convert_switches(settings)
 
 
@@ -72,4 +71,10 @@ def _convert_switches(settings: Config) -> None:
             settings[name] = True
 
 
-CONFIG = Format(version=2, steps={2: _write_out_defaults})
+def _write_out_encoding(settings: Config) -> None:
+    """Releases up to 0.19 detected the encoding, and those up to 0.20 trained on NULs."""
+    if is_saved(settings):
+        add_encoding(settings)
+
+
+CONFIG = Format(version=3, steps={2: _write_out_defaults, 3: _write_out_encoding})

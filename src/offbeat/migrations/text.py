@@ -40,7 +40,7 @@ def add_encoding(config: dict[str, Any]) -> None:
 
 
 def earlier_encoding(*paths: object) -> str | None:
-    """Return the encoding of the first of these files that was read, but not as UTF-8."""
+    """Return the encoding of the first of these files that was read, but not as plain UTF-8."""
     names = (os.path.expanduser(path) for path in paths if isinstance(path, str | Path))
     return next(filter(None, map(_detect, filter(os.path.isfile, names))), None)
 
@@ -56,4 +56,6 @@ def _detect(path: str) -> str | None:
         if not content.isascii() and content.decode(errors="ignore").isascii():
             is_other = re.search(r"\0|[^\x00-\x7f]{4}", content.decode("cp1252"))
             return None if is_other else "cp1252"
+        if b"\0" in content:  # A text now needs an encoding for these.
+            return "utf-8"
     return None

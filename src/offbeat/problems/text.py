@@ -67,7 +67,7 @@ class CharacterText(Classification):
         batch_size: batch size per worker.
         validation: fraction of the training data held out for validation.
         evaluated: maximum number of evenly spaced validation and test sequences; None uses all.
-        encoding: the encoding of `text`, such as cp1252 or utf-16. Default: UTF-8.
+        encoding: the encoding of `text`, such as cp1252 or utf-16. Default: UTF-8 without NULs.
 
     Raises:
         ValueError: if a field is out of range, or conflicts with another.
@@ -169,6 +169,11 @@ def _read(
         content = read_addresses() if corpus == "sotu" else read_corpus(None, data_dir)
     else:  # The alphabet sets the model's shape, so any change would invalidate saved runs.
         content = read_text(text, "text", encoding=encoding or "utf-8", verbatim=True)
+        if encoding is None and "\0" in content:
+            raise DataError(
+                f"text {text} has NUL characters, as UTF-16 does; set problem.encoding to the "
+                "file's encoding, such as utf-16-le, or to utf-8 to train on the NULs"
+            )
     content = shuffle_paragraphs(content) if shuffle else content
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
     alphabet, tokens = np.unique(points, return_inverse=True)
