@@ -1,18 +1,21 @@
 """The data frames of sweeps, comparisons and analyses share their columns."""
 
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
 import torch
+from pandas import DataFrame
 from pandas.testing import assert_frame_equal
 
 import offbeat
 from offbeat import Budget, Cluster
 from offbeat.experiments.metrics import Metrics
 from offbeat.methods import AsyncSGD, LocalSGD
-from offbeat.problems import Digits, LeastSquares
+from offbeat.problems import Digits, LeastSquares, Split, Supervised
 from offbeat.results.reading.sweep_files import load_sweep
 from offbeat.results.rows.frames import curve_rows
+from offbeat.util.frames import with_numbers
 
 PROBLEM = LeastSquares(dimension=2, batch_size=4)
 SMALL = {"cluster": Cluster(workers=2), "budget": Budget(samples=32), "evaluate_every": 16}
@@ -82,3 +85,46 @@ def test_loss_and_accuracy_of_an_analysis_are_those_of_the_run(split):
     last = run.metrics[-1]
     assert (row["loss"], row["accuracy"]) == pytest.approx((last.loss, last.accuracy))
     assert [row["analyzed_loss"]] == results.columns()["loss"] != [row["loss"]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Versioned(AsyncSGD):
+    version: str = "1"
+
+
+@pytest.mark.parametrize("versions", [["1.1", "1.10"], ["007", "8"], ["True", "False"]])
+def test_a_setting_that_is_text_stays_text(versions, tmp_path):
+    over = {"method.version": versions, "delay": [0]}
+    rows = offbeat.run_sweep(Versioned(), PROBLEM, over, tmp_path, **SMALL)
+    options = {"varying": over, "tune": "none", "seeds": [0]}
+    comparison = offbeat.compare_methods([Versioned()], PROBLEM, **options, **SMALL)
+    effects = [offbeat.effect(each, "method.version") for each in (rows, comparison)]
+    for result in (rows, load_sweep(tmp_path), comparison, *effects):
+        assert result.to_dataframe()["method.version"].tolist() == versions
+    assert rows.to_dataframe()["delay"].tolist() == [0, 0]
+
+
+def test_values_of_unknown_type_are_not_merged():
+    frame = DataFrame({"version": ["1.1", "1.10"], "delay": ["0", "8"]})
+    converted = with_numbers(frame, frame.columns, numeric=True, texts=None)
+    assert converted.to_dict("list") == {"version": ["1.1", "1.10"], "delay": [0, 8]}
+
+
+def test_a_metric_with_a_taken_name_has_one_column_in_all_frames():
+    names = ["error", "seed", "rate", "delay"]
+    data = Split(torch.eye(8), torch.arange(8))
+    problem = Supervised(
+        model_factory=partial(torch.nn.Linear, 8, 8),
+        train=data,
+        test=data,
+        loss_function=torch.nn.functional.cross_entropy,
+        batch_size=4,
+        metrics=dict.fromkeys(names, lambda outputs, targets: 0.25),
+    )
+    over = {"delay": [0]}
+    options = {"varying": over, "tune": "none", "seeds": [0]}
+    comparison = offbeat.compare_methods([AsyncSGD()], problem, **options, **SMALL)
+    for result in (offbeat.run_sweep(AsyncSGD(), problem, over, **SMALL), comparison):
+        for frame in (result.to_dataframe(), result.to_dataframe(curves=True)):
+            assert (frame[[f"metric.{name}" for name in names]] == 0.25).all(axis=None)
+        assert (result.to_dataframe(curves=True)["error"] == 0.25).all()

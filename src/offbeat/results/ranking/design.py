@@ -17,6 +17,7 @@ from ...runs.naming import setting_label
 from ...runs.outcome import BARELY_TRAINED, MISSED_TARGET, barely_trained, summarize_labels
 from ...util.errors import Failure, failure_of
 from ..rows.entries import Entry, final_metrics, in_listed_order
+from ..rows.frames import text_settings
 from ..rows.inference import baseline_method, complete_records
 from ..rows.provenance import Record
 from .criterion import listed
@@ -116,6 +117,7 @@ class Design:
         metric_notes: a caveat for each metric, which may be "".
         has_own_rates: whether a variant's learning rate was selected for it.
         of_loss: the metrics that depend on the scale of the loss.
+        texts: the settings whose values are strings, if that is known.
     """
 
     variants: list[Variant]
@@ -131,6 +133,7 @@ class Design:
     metric_notes: Mapping[str, str] = field(default_factory=dict[str, str])
     has_own_rates: bool = False
     of_loss: Collection[str] = LOSS_METRICS
+    texts: Collection[str] | None = None
 
 
 def evaluation_spacing(rows: Sequence[Metrics]) -> dict[str, float]:
@@ -190,6 +193,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         time_notes=standings._tuning_notes(),
         metric_notes={name: table.latest_note([name]) for name in titles},
         has_own_rates=have_own_rates(entries),
+        texts=text_settings(run.description for run in table.runs),
         of_loss=[*LOSS_METRICS, *(_TO_TARGET.values() if table.measure in LOSS_METRICS else ())],
     )
 

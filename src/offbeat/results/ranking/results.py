@@ -28,7 +28,7 @@ from ..rows.entries import Entry as Entry
 from ..rows.entries import Trial as Trial
 from ..rows.entries import entry_names, evaluation_at, final_metrics, printed_names
 from ..rows.failures import failure_notes
-from ..rows.frames import WORKERS, completed, curve_rows
+from ..rows.frames import WORKERS, completed, curve_rows, prefixed, text_settings
 from ..rows.provenance import Record
 from ..rows.target import DEFAULT_TARGET, Mode, Target, usable_target
 from ..rows.target import incomplete as incomplete
@@ -316,6 +316,7 @@ class Comparison:
 
         It has the columns of comparison.csv, and always `cluster.workers` and `optimizer.lr`.
         Without a target, its times refer to 93% accuracy, and the column `target_given` is false.
+        A metric that is named like another column is `metric.NAME`, also with `curves`.
 
         Args:
             numeric: whether a setting whose values are all numbers, or all booleans, gets a column
@@ -331,11 +332,12 @@ class Comparison:
             added = [(columns, final_metrics(run).as_dict()) for columns, run in runs]
             added += [(entry._shown_values, {}) for entry in self._failed_without_run]
             rows = [
-                completed({**row, **columns}, metrics)
+                completed({**row, **columns}, metrics) | prefixed(metrics, columns)
                 for row, (columns, metrics) in zip(self.rows(), added, strict=True)
             ]
         settings = [WORKERS, *(name for entry in self.entries for name in entry.varying)]
-        return with_numbers(pandas.DataFrame(rows), settings, numeric)
+        texts = text_settings(run.description for _, run in runs)
+        return with_numbers(pandas.DataFrame(rows), settings, numeric, texts)
 
     def plot(
         self,

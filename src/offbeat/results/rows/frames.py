@@ -2,12 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
+from ...experiments.config_diff import settings
+from ...experiments.description import Description
 from ...experiments.metrics import Metrics
 
 WORKERS = "cluster.workers"
 Columns = Mapping[str, object]
+_NOT_METRICS = (
+    *("cell", "method", "family", "seed", "rate", "entry", "varied", "target", "target_given"),
+    *("error", "error_kind", "stop", "shortfall", "staleness_mean", "staleness_max"),
+)
+"""The names that a table of final values has for something other than the user's metrics."""
+
+
+def text_settings(runs: Iterable[Description]) -> set[str]:
+    """Return the names of the settings that are strings in any of these runs."""
+    flats = (settings(run.config) for run in runs)
+    return {name for flat in flats for name, value in flat.items() if isinstance(value, str)}
+
+
+def prefixed(metrics: Columns, columns: Collection[str]) -> dict[str, object]:
+    """Return each metric whose name is taken as `metric.NAME`, which all data frames have."""
+    return {f"metric.{k}": v for k, v in metrics.items() if k in _NOT_METRICS or k in columns}
 
 
 def completed(row: Columns, added: Columns) -> dict[str, object]:
@@ -16,12 +34,9 @@ def completed(row: Columns, added: Columns) -> dict[str, object]:
 
 
 def curve_rows(runs: Iterable[tuple[Columns, Iterable[Metrics]]]) -> list[dict[str, object]]:
-    """Return a row for each evaluation, given the settings and the evaluations of each run.
-
-    As in sweep.csv, a metric that has the name of a setting becomes `metric.NAME`.
-    """
+    """Return a row for each evaluation, given the settings and the evaluations of each run."""
     return [
-        {**settings, **{f"metric.{k}" if k in settings else k: v for k, v in row.as_dict().items()}}
-        for settings, evaluations in runs
-        for row in evaluations
+        completed(columns, metrics) | prefixed(metrics, columns)
+        for columns, evaluations in runs
+        for metrics in map(Metrics.as_dict, evaluations)
     ]

@@ -40,6 +40,7 @@ def design_of_sweep(sweep: Rows) -> Design:
         caption=caption,
         notes=sweep._staleness_notes,
         main=names[0],
+        texts=sweep._text_settings,
         is_simulated=not display.is_real,
     )
 
