@@ -19,6 +19,7 @@ from offbeat.cli import main
 from offbeat.cluster import Constant
 from offbeat.compare import compare_runs
 from offbeat.methods import DPSGD, SGD, AsyncSGD, LocalSGD
+from offbeat.problems import LeastSquares
 from offbeat.report.html.progress import progress_view
 from offbeat.report.html.summary import ranking_view
 from offbeat.report.ready_made import exhibits_of
@@ -324,3 +325,13 @@ def test_a_folder_with_a_sweep_and_a_run_is_reported_as_the_sweep():
     offbeat.run_sweep(AsyncSGD(), over={"seed": [0, 1]}, directory="both", plain=True, **small)
     assert list(rankings("both")[0].groups) == list(compare_runs("both").runs) == ["AsyncSGD"]
     assert offbeat.load_run("both").description.method == "SGD"
+
+
+def test_a_caption_names_the_changed_settings_of_a_built_in_problem_unless_they_vary():
+    problem = LeastSquares(dimension=3, samples=64, batch_size=4)
+    small = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=8)}
+    over = {"problem.dimension": [2, 3]}
+    sweep = offbeat.run_sweep(AsyncSGD(), problem, over, **small)
+    comparison = offbeat.compare_methods([AsyncSGD()], problem, varying=over, tune="none", **small)
+    for result in (sweep, comparison):
+        assert "Problem: LeastSquares (samples=64)." in result.table().note

@@ -10,11 +10,18 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePath
 from statistics import fmean
+from typing import Any
 
 from ..cluster import Cluster
 from ..cluster.units import format_bandwidth, format_seconds
 from ..experiments.config_diff import format_setting, is_within, settings, without_folders
-from ..experiments.description import BUILTIN_PREFIXES, Description, config_label, config_name
+from ..experiments.description import (
+    BUILTIN_PREFIXES,
+    Description,
+    changed_arguments,
+    config_label,
+    config_name,
+)
 from ..util.credentials import hide_credentials
 from ..util.notices import join_names
 from .naming import LR_SETTING, value_label, without_replaced
@@ -37,6 +44,8 @@ _SPREADS = {
 """The random distributions of compute times. Each is constant only if these settings are 0."""
 _GENERIC_NAME = re.compile(r"(make|build|create|get|load)?_?(problem|model)?")
 """Function names that say nothing about a problem, which is then named after its file."""
+_UNNAMED_SETTINGS = ("batch_size", "path", "data_dir", "encoding")
+"""Settings of a problem that a caption gives elsewhere, or that only locate and decode its data."""
 _BANDWIDTH = re.compile(r"cluster\.((backbone\.)?bandwidth|access\.\d+\.(up|down))")
 _TIME = re.compile(r"cluster\.((backbone\.|access\.\d+\.)?latency|server_work|compute\.deviation)")
 """The times whose names do not already say "seconds"."""
@@ -110,7 +119,7 @@ def setup_text(
     method_texts = [run.method if method_varies else run.label for run, _ in runs]
     parts = {
         "method": method_texts if swept or labels_omit_method else [],
-        "problem": [problem_name(run) for run, _ in runs],
+        "problem": _problem_texts([run for run, _ in runs], swept),
         "cluster": _cluster_texts(runs, swept),
         "partition": [_partition_text(run) for run, _ in runs],
         "budget": [_budget_text(run, swept) for run, _ in runs],
@@ -122,6 +131,29 @@ def setup_text(
             parts.pop(name.partition(".")[0], None)
     prose = {name: " or ".join(filter(None, dict.fromkeys(texts))) for name, texts in parts.items()}
     return " ".join(f"{name.capitalize()}: {text}." for name, text in prose.items() if text)
+
+
+def _problem_texts(runs: Sequence[Description], swept: Collection[str]) -> list[str]:
+    """Name each problem, with the changed settings of a built-in one that all its runs share."""
+    shared: dict[str, dict[str, Any]] = {}
+    for run in runs:
+        is_own = run.problem in ("Supervised", "Objective")
+        changed = {} if is_own else changed_arguments(run.config.get("problem"))
+        name = problem_name(run)
+        shared[name] = {k: v for k, v in shared.get(name, changed).items() if changed.get(k) == v}
+    texts: list[str] = []
+    for name, arguments in shared.items():
+        shown = ", ".join(
+            f"{key}={PurePath(value).name if _is_path(key, value) else config_label(value)}"
+            for key, value in hide_credentials(arguments).items()
+            if key not in _UNNAMED_SETTINGS and f"problem.{key}" not in swept
+        )
+        texts.append(f"{name} ({shown})" if shown else name)
+    return texts
+
+
+def _is_path(name: str, value: object) -> bool:
+    return isinstance(value, str) and (name in ("test", "text") or PurePath(value).is_absolute())
 
 
 def component_text(run: Description, name: str, replaced: Collection[str]) -> str:
