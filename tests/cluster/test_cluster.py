@@ -18,7 +18,7 @@ from offbeat.cluster import (
     Site,
     Stalling,
 )
-from offbeat.experiments.config import load_experiment
+from offbeat.experiments.config import load_cluster, load_experiment
 from offbeat.experiments.parsing.config_file import dump_settings
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import ADPSGD, AsyncSGD
@@ -365,3 +365,29 @@ def test_every_cluster_field_round_trips_through_yaml(tmp_path):
     loaded = load_experiment(tmp_path / "experiment.yaml")
     assert loaded.cluster == experiment.cluster
     assert to_config(loaded.cluster) == config["cluster"]
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ("latency:", "cluster.latency is empty; give it a value, or remove it"),
+        ("backbone: {latency: 1ms, bandwidth: }", "cluster.backbone.bandwidth is empty; give it"),
+        ("compute: {seconds: }", "cluster.compute.seconds is empty"),
+        ("access: {0: }", "cluster.access.0 has an empty entry"),
+    ],
+)
+def test_an_empty_value_in_a_cluster_file_is_named(text, told, tmp_path):
+    (file := tmp_path / "cluster.yaml").write_text(f"workers: 2\n{text}\n")
+    with pytest.raises(ValueError, match=told):
+        load_cluster(file)
+
+
+@pytest.mark.slow
+def test_a_scipy_distribution_is_refused_with_advice_that_works():
+    import scipy.stats
+
+    distribution = scipy.stats.uniform(0.5, 0.1)
+    with pytest.raises(ValueError, match="pass an instance of ComputeTime") as raised:
+        Cluster(workers=1, compute=distribution).compute_times(0, seed=0)
+    compute = eval(str(raised.value).partition("such as offbeat.cluster.")[2])
+    assert 0.5 <= next(Cluster(workers=1, compute=compute).compute_times(0, seed=0)) <= 0.6

@@ -34,6 +34,7 @@ def notes(method, cluster, *, simulated=True, **settings):
         (methods.ADPSGD(), SLOW_LINK, "blocking=False", False),
         (SGP(overlap=3), EQUAL, "raise send_every", True),
         (methods.SlowMo(inner=SGP(overlap=3)), EQUAL, "raise send_every", True),
+        (methods.SlowMo(inner=methods.LocalSGD(local_steps=16)), EQUAL, "set period", True),
         (methods.SyncSGD(servers=4), EQUAL, "4 servers holds 85%", True),
         (methods.SyncSGD(servers=2), Cluster(workers=2, parameters=2410), "holds 85%", True),
         (methods.Hogwild(), SLOW_LINK, "one machine", False),

@@ -46,13 +46,21 @@ TIME_PER_WORKER = (
 
 
 def require_distribution(compute: object) -> None:
-    """Raise ValueError for plain times. Call it on use: real runs may ignore compute times."""
+    """Raise ValueError for other values. Call it on use: real runs may ignore compute times."""
     if isinstance(compute, list | tuple | dict | np.ndarray):
         raise ValueError(f"cluster.compute is {reprlib.repr(compute)}; {TIME_PER_WORKER}")
     if isinstance(compute, int | float | str):
         raise ValueError(
             f"cluster.compute is {quoted(compute)}; pass a distribution of times, such as "
             f"offbeat.cluster.Lognormal(seconds={quoted(compute)})"
+        )
+    if isinstance(compute, type) or not hasattr(compute, "stream"):
+        example = "Lognormal(seconds=0.01)"
+        if hasattr(compute, "rvs"):  # It is from SciPy.
+            example = "Recorded(seconds=distribution.rvs(size=1000, random_state=0))"
+        raise ValueError(
+            f"cluster.compute is {quoted(compute)}; pass an instance of ComputeTime, such as "
+            f"offbeat.cluster.{example}"
         )
 
 

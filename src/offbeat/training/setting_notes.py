@@ -47,6 +47,7 @@ def setting_notes(
         notes += _link_notes(method, setup.experiment.cluster, links)
         notes += _unused_data_notes(method, setup, links)
         notes += _local_steps_notes(method)
+        notes += _hidden_period_notes(method)
         notes += _fraction_notes(method)
         if rows and stop not in ("error", "interrupted"):
             notes += _averaging_notes(method, rows[-1])
@@ -163,6 +164,15 @@ def _local_steps_notes(method: Any) -> Iterator[str]:
         yield (
             f"local_steps has no effect, since local_epochs is {method.local_epochs}; remove "
             "local_epochs, or vary it instead"
+        )
+
+
+def _hidden_period_notes(method: Any) -> Iterator[str]:
+    steps = getattr(method.inner, "local_steps", None) if derives_from(method, ["SlowMo"]) else None
+    if isinstance(steps, int) and steps > method.period:
+        yield (
+            f"inner.local_steps is {steps}, but SlowMo averages the workers every {method.period} "
+            "steps, which is its period; set period to at least as many steps, or vary it instead"
         )
 
 

@@ -100,6 +100,8 @@ def validate_setting(
         return _as_list(value, hint, name, old or [])
     if origin in _MAPPINGS:
         return _as_mapping(_parse_text(value, name), hint, name, old or {})
+    if dataclasses.is_dataclass(hint) and value is None and name.startswith("cluster."):
+        raise SettingError(f"{name} has an empty entry; give it settings, or remove it")
     if dataclasses.is_dataclass(hint) and isinstance(value := _parse_text(value, name), dict):
         # Accept both `Fault(rank=1)` and `{rank: 1}`.
         if class_name(value) == getattr(hint, "__name__", ""):
@@ -296,6 +298,13 @@ def _as_arguments(
         value = value.value if isinstance(value, Unrounded) else value  # From `_carry_over`.
         if key in integer_fields(factory) and _converts_numbers(factory):
             value = _with_integers(value, factory, key)
+        is_empty = value is None and path.startswith("cluster.")
+        if is_empty and isinstance(factory, type) and is_built_in(factory):
+            if parameter_default is REQUIRED:
+                raise SettingError(f"{path} is empty; give it a value")
+            is_ignored = given.get("kind", "slow") != "slow"  # As other faults do with `factor`.
+            if parameter_default is not None and not is_ignored:
+                raise SettingError(f"{path} is empty; give it a value, or remove it")
         if is_untyped:
             result[key] = _parse_text(value, path, scalars=isinstance(given, _Dotted))
         elif value in _NULL and name not in ("", "cluster", "budget") and not selectable_base(hint):

@@ -174,9 +174,14 @@ def _one_machine(variant: Variant) -> Candidate:
     return Candidate(ONE_MACHINE, experiment.method, values, experiment)
 
 
-def check_varied(names: Iterable[str]) -> None:
+def check_varied(names: Iterable[str], *, is_tuned: bool = True) -> None:
     """Raise ValueError for a setting that a comparison sets itself."""
     for name in names:
+        if name == LR_SETTING and not is_tuned:
+            raise ValueError(
+                f"a comparison cannot vary {name}, and this one does not tune it; to see the "
+                f"result of each value, run a sweep over {name} in another directory"
+            )
         if advice := _NOT_VARIABLE.get(name):
             raise ValueError(f"a comparison cannot vary {name}; {advice}")
 
