@@ -102,14 +102,20 @@ class Channel:
         rank, method = self.host.placement[node], self.host.scheduler.method
         need = "its parameter server" if node >= self.size else f"every {self.unit}"
         hint = "; set min_workers to continue without it" if supports_min_workers(method) else ""
-        # The same clipping may have changed nothing here. Others may have left because of it.
-        refused = [other for other in range(self.size) if self.has_unread(ChangedGradients, other)]
-        if refused:
-            hint = f"; on {self.unit} {refused[0]}, {CHANGED_GRADIENTS}"
         return RunError(
             f"{self.unit} {rank} {self.host.executor.absence(rank)}, and {type(method).__name__} "
-            f"needs {need}{hint}"
+            f"needs {need}{self.refusal() or hint}"
         )
+
+    def refusal(self) -> str:
+        """Return the clause that explains a departure if a rank's gradients were refused, or "".
+
+        The same clipping may have changed nothing on this rank.
+        """
+        for rank in range(self.size):
+            if self.has_unread(ChangedGradients, rank):
+                return f"; on {self.unit} {rank}, {CHANGED_GRADIENTS}"
+        return ""
 
     @property
     def others(self) -> list[int]:
@@ -212,6 +218,7 @@ class Channel:
             if rank in self.host.router.departed or rank in self.absent:
                 raise RankGone(
                     f"rank {rank} disconnected while rank {self.rank} was waiting for {what}"
+                    + self.refusal()
                 )
             return None
 

@@ -231,4 +231,5 @@ class TorchCollectives(Backends):
         if gone := sorted(self._host.router.departed):
             raise RankGone(
                 f"rank {gone[0]} disconnected while {self._label} was waiting for {what}"
+                + self._channel.refusal()
             )
