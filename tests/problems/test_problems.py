@@ -264,7 +264,7 @@ def test_supervised_uses_the_given_model_data_and_loss():
     problem = small_supervised(validation=0.25)
     data = problem.data()
     assert data.test is problem.test
-    assert (len(data.train), len(data.validation)) == (15, 5)
+    assert (len(data.train), len(data.validation)) == (15, 4)  # A batch of one is omitted.
     assert problem.data() is data
     assert isinstance(problem.model(), nn.Linear)
     outputs = torch.eye(3)
