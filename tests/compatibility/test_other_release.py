@@ -41,6 +41,7 @@ def problem():
         test=split,
         loss_function=contrastive_loss,
         batch_size=8,
+        metrics={"mse": F.mse_loss},
     )
 
 
@@ -144,10 +145,11 @@ def test_an_added_method_is_not_ranked_against_another_rule():
 
 
 def test_a_model_is_checked_with_its_tuned_batch_size():
-    compare(over={"problem.batch_size": [4, 16]})
+    options = {"over": {"problem.batch_size": [4, 16]}, "target": "mse<=1", "tune_for": "final"}
+    compare(**options)
     mark_as_earlier()
     before = written()
-    compare(over={"problem.batch_size": [4, 16]})
+    compare(**options)
     assert written() == before
 
 

@@ -134,8 +134,8 @@ def autocast(program, run, folder):
 
 def batch_sizes(program, run, folder):
     """Of two batch sizes, one is ranked first by the loss unless the loss is a sum."""
-    if "bn" in program.model or program.full_batch:
-        return  # Batch norm's statistics depend on the size, too.
+    if program.full_batch or ("bn" in program.model and program.loss == "sum"):
+        return  # Batch norm's statistics could explain a difference between sizes this close.
     problem = calls.problem_of(program)
     sizes = (program.batch, program.batch - 2)
     runs = [simulate(program, problem=dataclasses.replace(problem, batch_size=n)) for n in sizes]

@@ -1,5 +1,6 @@
 """Losses whose scale depends on the batch size rank nothing."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -11,6 +12,7 @@ from torch.utils.data import TensorDataset
 import offbeat
 from offbeat.methods import AllReduceSGD, LocalSGD
 from offbeat.problems import Split, Supervised
+from offbeat.results.reading.sweep_files import load_sweep
 
 X = torch.randn(128, 6, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(X, X[:, :3].clone())
@@ -86,3 +88,18 @@ def test_the_batch_size_is_tuned_only_by_another_metric():
     with pytest.raises(ValueError, match=f"cannot tune {SIZE}: {REASON}"):
         tune()
     assert SIZE in tune(target="mse<=1", tune_for="final").entries[0].tuned
+
+
+def normalized():
+    hidden = [(nn.Linear(width, 32), nn.BatchNorm1d(32), nn.ReLU()) for width in (6, 32, 32)]
+    return nn.Sequential(*sum(hidden, ()), nn.Linear(32, 3))
+
+
+@pytest.mark.parametrize("loss", [F.mse_loss, matching])
+def test_batch_norm_statistics_from_small_batches_are_no_dependence(loss, tmp_path):
+    problem = replace(problem_of(loss), model_factory=normalized)
+    rows = offbeat.run_sweep(AllReduceSGD(), problem, SIZES, tmp_path, **SETTINGS)
+    small, large = (run.metrics[0].loss for run in rows.runs)
+    assert small != pytest.approx(large, rel=0.02)
+    for result in (rows, load_sweep(tmp_path), offbeat.compare_runs(rows)):
+        assert (REASON in result.table().note) == (loss is matching)

@@ -97,7 +97,8 @@ def with_rows(
 
 def complete_trial(result: Mapping[str, Any]) -> dict[str, Any]:
     """Return a tuning trial's result with the fields that later releases added."""
-    return {"settings": (), "_has_rising_loss": False, "_initial_loss": math.nan, **result}
+    of_start = {"_has_rising_loss": False, "_initial_loss": math.nan, "_has_statistics": False}
+    return {"settings": (), **of_start, **result}
 
 
 def was_target_given(target: str, manifest: Mapping[str, Any]) -> bool:

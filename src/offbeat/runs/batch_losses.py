@@ -16,7 +16,10 @@ from ..experiments.description import Description
 from ..experiments.metrics import GAP, Metrics
 
 TOLERANCE = 0.02
-"""Rounding and batch norm statistics also change an initial loss with the batch size, by less."""
+"""The relative difference of two initial losses that may be rounding."""
+STATISTICS_BIAS = 0.5
+"""Batch norm's statistics may come from training batches, and then change a loss by up to this
+divided by their size. A regression with three such layers had 5% at size 4, and 10% at size 2."""
 LOSS_METRICS = ("loss", "train_loss", "validation_loss", "suboptimality", GAP)
 """The metrics that have the scale of the loss."""
 INCOMPARABLE = (
@@ -32,11 +35,19 @@ class Start(NamedTuple):
     """A run's initial loss. `key` identifies the model, the data and the loss."""
 
     key: object
-    batch_size: object
+    batch_size: int | None
     loss: float
+    has_statistics: bool
 
 
-def start_of(run: Description, evaluations: Sequence[Metrics]) -> Start | None:
+def has_statistics(state_names: Iterable[str]) -> bool:
+    """Return whether the keys of a model's state dict include those of batch norm."""
+    return any(name.endswith("running_var") for name in state_names)
+
+
+def start_of(
+    run: Description, evaluations: Sequence[Metrics], state_names: Iterable[str]
+) -> Start | None:
     """Return None unless the run evaluated its untrained model."""
     if run.is_script or not evaluations or evaluations[0].samples:
         return None
@@ -47,18 +58,24 @@ def start_of(run: Description, evaluations: Sequence[Metrics]) -> Start | None:
     model = f"{run.seed} {first.get('parameter_norm'):.4g}"
     data = run.evaluate_on, run.config.get("data_version")
     key = model, data, without_addresses(without_folders(problem))
-    return Start(key, run.batch_size, first.loss)
+    return Start(key, run.batch_size, first.loss, has_statistics(state_names))
 
 
 def are_incomparable(starts: Iterable[Start | None]) -> bool:
     """Return whether runs that differ only in their batch size began with different losses."""
-    losses = defaultdict[object, dict[object, set[float]]](dict)
+    groups = defaultdict[object, dict[object, set[Start]]](dict)
     for start in starts:
         if start and math.isfinite(start.loss):
-            losses[start.key].setdefault(start.batch_size, set()).add(start.loss)
+            groups[start.key].setdefault(start.batch_size, set()).add(start)
     # Runs with one key may still differ, as in their tensors, so one pair that agrees is enough.
     return any(
-        not any(math.isclose(*pair, rel_tol=TOLERANCE) for pair in product(ours, theirs))
-        for by_size in losses.values()
+        not any(_agree(*pair) for pair in product(ours, theirs))
+        for by_size in groups.values()
         for ours, theirs in combinations(by_size.values(), 2)
     )
+
+
+def _agree(one: Start, other: Start) -> bool:
+    smaller = min(one.batch_size or math.inf, other.batch_size or math.inf)
+    bias = STATISTICS_BIAS / smaller if one.has_statistics else 0
+    return math.isclose(one.loss, other.loss, rel_tol=max(TOLERANCE, bias))

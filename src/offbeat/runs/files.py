@@ -22,7 +22,7 @@ from zipfile import BadZipFile
 
 import numpy as np
 import torch
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save, save_file
 from torch import Tensor
 
@@ -226,6 +226,13 @@ def _load_metrics(path: Path, record: Mapping[str, Any]) -> list[Metrics]:
     if len(metrics) < (count := record.get("evaluations", 0)):
         raise ValueError(f"it has {len(metrics):,} rows, but had {count:,} when saved")
     return metrics
+
+
+def read_state_names(folder: Path) -> list[str]:
+    """Return the keys of a saved model without reading its tensors, or [] if it is unreadable."""
+    with suppress(OSError, SafetensorError), safe_open(folder / "model.safetensors", "pt") as file:
+        return file.keys()
+    return []
 
 
 def _load_model(

@@ -20,7 +20,7 @@ def require_comparable_trials(trials: Sequence[Trial], metric: str) -> None:
         size = dict(trial.settings).get(BATCH_SIZE)
         lacks_accuracy = trial.value is None and math.isnan(trial.accuracy)
         if metric == "loss" or lacks_accuracy:
-            starts.append(Start(trial.seed, size, trial._initial_loss))
+            starts.append(Start(trial.seed, size, trial._initial_loss, trial._has_statistics))
     if are_incomparable(starts):
         raise ValueError(
             f"cannot tune {BATCH_SIZE}: {INCOMPARABLE}; pass a target on {OTHER_METRIC}, such as "

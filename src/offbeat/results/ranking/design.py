@@ -212,7 +212,7 @@ def _variant(entry: Entry, record: Record) -> Variant:
             labels = labels[:1]
         if barely_trained(run):
             labels.append(BARELY_TRAINED)
-        start = start_of(run.description, run.metrics)
+        start = start_of(run.description, run.metrics, run.buffers)
         outcomes.append(Outcome(seed, metrics, run.error, labels, resolution, met_accuracy, start))
     outcomes += _failures(record.errors)
     if entry.error and not any(each.error for each in outcomes):  # The failure left no run.

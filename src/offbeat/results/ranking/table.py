@@ -327,7 +327,9 @@ class ResultsTable:
     @cached_property
     def has_incomparable_losses(self) -> bool:
         """Whether the rows have batch sizes that give the loss different scales."""
-        return are_incomparable(start_of(run.description, run.metrics) for run in self.runs)
+        return are_incomparable(
+            start_of(run.description, run.metrics, run.buffers) for run in self.runs
+        )
 
     @property
     def is_ranked_by_time(self) -> bool:

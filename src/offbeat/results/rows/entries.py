@@ -49,6 +49,8 @@ class Trial:
     """Whether the loss ended above its start."""
     _initial_loss: float = field(default=math.nan, repr=False, compare=False)
     """The training loss at its start, if that was evaluated."""
+    _has_statistics: bool = field(default=False, repr=False, compare=False)
+    """Whether its model has batch norm statistics."""
 
     __eq__ = have_equal_fields
 

@@ -14,7 +14,7 @@ from ...experiments.description import describe_saved
 from ...experiments.metrics import COLUMNS, GAP, PENALTY
 from ...runs.batch_losses import Start, start_of
 from ...runs.curves import budget_miss
-from ...runs.files import read_cell_run, read_metrics
+from ...runs.files import read_cell_run, read_metrics, read_state_names
 from ...runs.naming import without_replaced
 from ...runs.notes import other_notes
 from ...runs.outcome import SHORTFALL_LABELS, has_flat_loss, stop_text, summarize_labels
@@ -154,9 +154,9 @@ def fill_missing_fields(row: Row, folder: Path) -> Row:
         cell = read_cell_run(folder, [upgraded])
         description = describe_saved(cell.config, cell.record.get("description"))
         evaluations = read_metrics(folder / "metrics.csv")
-        row = replace(row, _start=start_of(description, evaluations))
         if not row.error and row.shortfall not in SHORTFALL_LABELS:
             row = replace(row, barely_trained=has_flat_loss(evaluations, description.problem))
+        row = replace(row, _start=start_of(description, evaluations, read_state_names(folder)))
     added = {name: value for name, value in upgraded.items() if name not in saved}
     return replace(row, others={**row.others, **added})
 
