@@ -92,7 +92,8 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
                 shortfall=row.get("shortfall") or "",
                 error=read_error(row),
                 notes=_notes_of(path.parent / CELLS_FOLDER / row["cell"]),
-                barely_trained=False,  # The saved curve decides this later.
+                barely_trained=False,  # The saved curve decides these later.
+                _start=None,
             )
             for row in read_rows(
                 path, ["cell", "accuracy", "loss", "error", *swept], table_encoding(path)
