@@ -49,6 +49,25 @@ def row():
     return lambda *args, **settings: list(make(*args, **settings))
 
 
+def test_the_best_accuracy_is_a_column_that_does_not_rank(row):
+    def peaking(runs, peak):
+        for run in runs:
+            first, last = run.metrics
+            middle = replace(last, samples=last.samples // 2, accuracy=peak)
+            run.metrics = [replace(first, accuracy=0.1), middle, replace(last, accuracy=0.5)]
+        return runs
+
+    runs = peaking(row(AllReduceSGD, [1, 1]), 0.6) + peaking(row(AsyncSGD, [2, 2]), 0.9)
+    comparison = compare_runs(runs)
+    lines = str(comparison.table(columns=["best_accuracy"])).splitlines()
+    assert lines[0].split()[1:] == ["best", "test", "accuracy"]
+    assert [line.split()[:2] for line in lines[1:3]] == [
+        ["AllReduceSGD", "60.0%"],
+        ["AsyncSGD", "90.0%"],
+    ]
+    assert "best test accuracy" not in str(comparison.table())
+
+
 def answer(runs):
     return rankings(runs)[0].answer
 

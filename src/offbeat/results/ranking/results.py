@@ -247,6 +247,7 @@ class Comparison:
 
         Args:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
+                "best_accuracy" is the highest among each run's evaluations, and never ranks rows.
             baseline: the name of the row that speedups refer to, such as a key of `runs`.
 
         Raises:

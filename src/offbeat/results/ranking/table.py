@@ -45,6 +45,8 @@ VALUE_EDGE_NOTE = "* at the edge of the grid: a better value may lie outside it"
 FORMATS = {"loss_gap": "z.4f"}
 """Fixed formats of metrics. A script's gap to another method is often only rounding error."""
 
+BEST_ACCURACY = "best_accuracy"
+"""The column of the highest accuracy among a run's evaluations. Nothing is ranked by it."""
 TARGET_COLUMNS = ("seconds_to_target", "epochs_to_target", "samples_to_target", "speedup")
 
 Cell = tuple[str, float]
@@ -122,6 +124,8 @@ class ResultsTable:
         """Every column, by the name that selects it."""
         metrics = (name for name in self._metrics if name not in PROGRESS_COLUMNS)
         columns = {name: self._metric_column(name) for name in metrics}
+        if BEST_ACCURACY not in columns:  # The user's own metric may have this name.
+            columns[BEST_ACCURACY] = self._best_accuracy_column()
         columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
         for name in self.varying:
             cells = [_setting_cell(entry, name) for entry in self.entries]
@@ -433,7 +437,7 @@ class ResultsTable:
                 return float(text.removesuffix("*"))
             except ValueError:
                 raise ValueError(f"{name} has the value {text}; choose a numeric column") from None
-        return entry.row(run).get(name, value)
+        return entry.row(run).get(name, _best_accuracy(run) if name == BEST_ACCURACY else value)
 
     def _column(self, title: str, cell: Callable[[Entry], Cell]) -> Column:
         return Column(title, [cell(entry) if entry.runs else _BLANK for entry in self.entries])
@@ -454,6 +458,14 @@ class ResultsTable:
                 text, value = cells[k]
                 cells[k] = (f"{text}, {problem or 'failed'}".removeprefix(f"{EMPTY_CELL}, "), value)
         return Column(metric_label(name, self.split), cells)
+
+    def _best_accuracy_column(self) -> Column:
+        summaries = [
+            Summary(map(_best_accuracy, entry._averaged_runs)).out_of(len(entry.runs))
+            for entry in self.entries
+        ]
+        title = f"best {metric_label('accuracy', self.split)}"
+        return Column(title, _metric_cells("accuracy", summaries, self.runs))
 
     def _cost_columns(self) -> dict[str, Column]:
         """Return the columns of the learning rate, time, traffic, staleness and consensus."""
@@ -604,6 +616,11 @@ def format_duration(duration: Summary, shortest: float) -> str:
     """Format with two decimals, or more if two significant digits of `shortest` need them."""
     decimals = 1 - math.floor(math.log10(shortest)) if 0 < shortest < 0.1 else 2
     return duration.text(f".{decimals}f")
+
+
+def _best_accuracy(run: Run) -> float:
+    accuracies = (row.accuracy for row in run.metrics if not math.isnan(row.accuracy))
+    return max(accuracies, default=math.nan)
 
 
 def _metric_cells(metric: str, column: Sequence[Summary], runs: Sequence[Run]) -> list[Cell]:
