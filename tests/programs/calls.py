@@ -84,6 +84,7 @@ def problem_of(program, factory=None, change=None):
         test=models.dataset(program, "test"),
         loss_function=change.loss(models.loss_of(program)),
         batch_size=program.batch,
+        micro_batch_size=program.micro_batch,
         validation=program.validation,
         groups=torch.arange(program.size).clamp(max=40) if program.groups else None,
         collate_fn=models.pad if program.data == "collate" else None,

@@ -112,7 +112,8 @@ def held_out(program, run, folder):
         return
     problem = run.experiment.problem
     data = problem.data()
-    assert len(data.validation) % program.batch != 1, "hold-out: ends with one sample"
+    count, size = len(data.validation), program.micro_batch or program.batch
+    assert count == 1 or count % size != 1, "hold-out: ends with one sample"
     if program.groups:
         assert len(data.groups.unique()) == len(problem.groups.unique()), "hold-out: took a group"
     if program.validation > 0.3:
@@ -184,6 +185,8 @@ def like_a_loop(program, run, folder):
     has_state = program.change in ("late_term", "layer_drop", "dropped")
     if has_state:  # These would call the model more often than the loop does.
         program = program.but(full_batch=False, track="none")
+    if program.state or program.change or "bn" in program.model:  # These see each pass.
+        program = program.but(micro_batch=None)
     method = SyncSGD(servers=2) if "two" in program.like_a_loop else METHODS[program.like_a_loop]()
     method = method if program.workers > 1 else SGD()
     with traced_at_once(program):

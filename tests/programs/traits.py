@@ -92,6 +92,8 @@ PARTITIONS = {
     "all": problems.AllData(),
     "dirichlet": problems.Dirichlet(alpha=2.0),
     "label": problems.ByLabel(classes_per_worker=3),
+    "reshuffled": problems.IID(reshuffle=True),
+    "balanced": problems.Dirichlet(alpha=0.5, balanced=True),
 }
 TRACKS = {
     "none": (),
@@ -170,6 +172,7 @@ TRAITS = {
     "size": [96, 101, 75],
     "test_size": [23, 61],  # The second is evaluated in larger batches.
     "batch": [4, 5, 7],
+    "micro_batch": [None] * 5 + [4],  # Batch norm then never gets a pass of one sample.
     "data_seed": [0, 1],
     "validation": [0, 0.1, None, 1 / 3],  # A third of 75 leaves a last batch of one at size 4.
     "groups": [None, None, "small"],
@@ -210,6 +213,7 @@ FAST_TRAITS = {
     "workers": [4, 6, 8, 9],
     "budget": ["samples", "epochs", "seconds"],
     "full_batch": [False],
+    "micro_batch": [None],
     "track": ["none"],
 }
 """Every third program keeps to these. Otherwise, few would use batched gradients or replicas."""

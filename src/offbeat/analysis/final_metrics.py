@@ -35,7 +35,7 @@ def _metrics(run: Run, metrics: Mapping[str, Any], device: str) -> dict[str, flo
         train=split,
         test=split,
         loss_function=problem.loss,  # Its `ignore_index` determines the weights of the batches.
-        batch_size=problem.batch_size,
+        batch_size=problem._pass_size,
         metrics=dict(metrics.items()),
     )
     vars(measured)["evaluation_weight"] = problem.evaluation_weight

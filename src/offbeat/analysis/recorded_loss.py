@@ -77,7 +77,7 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
         # A loss near zero is mostly rounding, so the initial loss gives a smallest scale.
         allowed = tolerance * max(abs(recorded), 1e-3 * abs(initial))
         problem = experiment.problem
-        arguments = problem, model, samples.to(device), problem.batch_size
+        arguments = problem, model, samples.to(device), problem._pass_size
         evaluate = partial(mean_loss, *arguments, train=column == "train_loss")
         misses: list[str] = []
         # A saved run may have recorded one loss for a whole `Split`.

@@ -10,10 +10,12 @@ from statistics import fmean, median
 from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
 from ..compression import Compressor
 from ..core.suspensions import GradientRequest
 from ..problems import call_model
+from ..problems.batch import Batch
 from ..problems.supervised import penalty_of
 from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import mix
@@ -51,10 +53,10 @@ class Trainer:
         request = GradientRequest(self._node, setup.initial, None, None, number, (), 0)
         start = clock(device)
         job = setup.job(self._rank, request)
-        inputs, targets = job.batch or setup.data.train.batch(job.indices)
-        loss = setup.problem.loss(call_model(setup.module, inputs), targets)
-        if (penalty := penalty_of(setup.problem)) is not None:
-            loss = loss + penalty(setup.module)
+        passes = list(setup.passes(job.indices, job.seed))
+        for part in passes[:-1]:
+            (self._loss(setup.loader.read(*part)) / len(passes)).backward()
+        loss = self._loss(job.batch or setup.loader.read(*passes[-1])) / len(passes)
         forward_end = clock(device)
         loss.backward()
         for parameter in self._parameters:
@@ -65,6 +67,12 @@ class Trainer:
         self._optimizer.zero_grad()
         end = clock(device)
         return StepTimes(backward_end - start, backward_end - forward_end, end - backward_end)
+
+    def _loss(self, batch: Batch) -> Tensor:
+        setup, (inputs, targets) = self._setup, batch
+        loss = setup.problem.loss(call_model(setup.module, inputs), targets)
+        penalty = penalty_of(setup.problem)
+        return loss if penalty is None else loss + penalty(setup.module)
 
     def time_averaging(self) -> float:
         """Return the seconds to copy the model for sending and to average it with another."""

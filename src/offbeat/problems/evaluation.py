@@ -98,13 +98,13 @@ def _accumulated(accumulators: Mapping[str, Accumulator], means: Collection[str]
 def evaluation_batch_size(problem: Problem, model: nn.Module, samples: Samples) -> int:
     """Return the training batch size, or more for a `Split` with small outputs, without a check."""
     if not isinstance(samples, Split):
-        return problem.batch_size
-    inputs, targets = next(samples.batches(min(problem.batch_size, MAX_BATCH)))
+        return problem._pass_size
+    inputs, targets = next(samples.batches(min(problem._pass_size, MAX_BATCH)))
     output_bytes = _concatenable_bytes(call_model(model, inputs))
     if output_bytes is None:
-        return problem.batch_size
+        return problem._pass_size
     samples_that_fit = MAX_OUTPUT_BYTES * len(targets) // max(output_bytes, 1)
-    return min(MAX_BATCH, max(problem.batch_size, samples_that_fit))
+    return min(MAX_BATCH, max(problem._pass_size, samples_that_fit))
 
 
 def split_metrics(

@@ -24,10 +24,10 @@ DEVICE_TOLERANCE = 1e-3
 
 def checked_batch_size(problem: Problem, model: nn.Module, samples: Samples, size: int) -> int:
     """Return `size` if it saves work and `allows_larger_batches`, or else the problem's."""
-    checked = CHECKED_BATCHES * problem.batch_size
+    checked = CHECKED_BATCHES * problem._pass_size
     may_gain = size >= checked and len(samples) > 2 * checked  # The check takes two passes.
     if not (may_gain and allows_larger_batches(problem, model, samples)):
-        return problem.batch_size
+        return problem._pass_size
     return without_single_sample(size, problem, samples)
 
 
@@ -36,7 +36,7 @@ def without_single_sample(size: int, problem: Problem, samples: Samples) -> int:
 
     A model that calls `squeeze()` would lose its batch dimension there.
     """
-    while problem.batch_size < size < len(samples) and len(samples) % size == 1:
+    while problem._pass_size < size < len(samples) and len(samples) % size == 1:
         size -= 1
     return size
 
@@ -44,8 +44,8 @@ def without_single_sample(size: int, problem: Problem, samples: Samples) -> int:
 @torch.no_grad()
 def allows_larger_batches(problem: Problem, model: nn.Module, samples: Samples) -> bool:
     """Return whether three batches give the same outputs and loss in one pass as in three."""
-    count = min(CHECKED_BATCHES, len(samples) // problem.batch_size) * problem.batch_size
-    if count <= problem.batch_size:
+    count = min(CHECKED_BATCHES, len(samples) // problem._pass_size) * problem._pass_size
+    if count <= problem._pass_size:
         return False
     try:
         with keeping_random_state():
@@ -60,7 +60,7 @@ def allows_larger_batches(problem: Problem, model: nn.Module, samples: Samples) 
 
 
 def _agrees(problem: Problem, model: nn.Module, samples: Samples) -> bool:
-    parts, expected_loss = _outputs_and_loss(problem, model, samples, problem.batch_size)
+    parts, expected_loss = _outputs_and_loss(problem, model, samples, problem._pass_size)
     (whole,), found_loss = _outputs_and_loss(problem, model, samples, len(samples))
     expected = _tensors(join(parts, whole))
     found = _tensors(whole.value)

@@ -111,7 +111,7 @@ class MetricFunctions:
         return means
 
     def _require_mean(self, name: str, function: Metric) -> None:
-        size = self._problem.batch_size
+        size = self._problem._pass_size
         checked = CountedBatches.read(self._samples.sample(CHECKED_BATCHES * size), size)
         depends = partial(batch_dependence, problem=self._problem, name=name, tolerance=TOLERANCE)
 

@@ -73,7 +73,7 @@ class ReplicaEvaluation(Evaluation):
         """Return each replica's loss and accuracy."""
         assert self._layers is not None
         replicas = parameters[0].shape[1]
-        batch_size = max(self._problem.batch_size, BATCH_BYTES // (self._sample_bytes * replicas))
+        batch_size = max(self._problem._pass_size, BATCH_BYTES // (self._sample_bytes * replicas))
         totals, count = torch.zeros(2, replicas, dtype=torch.float64), 0
         for inputs, targets in split.batches(batch_size):
             logits = forward(self._layers, parameters, inputs[None], fuse=self._fuse)[0].mT

@@ -62,6 +62,8 @@ class StackedModel:
             raise ValueError("replicas require a model that draws no random numbers")
         if setup.model_dtype not in (torch.float32, torch.float64):
             raise ValueError(f"replicas require float32 or float64, got {setup.model_dtype}")
+        if setup.accumulates:
+            raise ValueError("replicas take one pass for each gradient")
         if setup.scales_loss:
             raise ValueError("replicas do not scale the loss for float16")
         if not setup.is_proved:

@@ -38,7 +38,12 @@ ORDER_NOTE = with_advice(
     f"{RESULT_NOTE} Their order decided which are averaged",
     "to name the groups yourself, pass a dict from names to lists of runs.",
 )
-_NOT_DATA = ("problem.batch_size", "problem.model_factory", "problem.loss_function")
+_NOT_DATA = (
+    "problem.batch_size",
+    "problem.micro_batch_size",
+    "problem.model_factory",
+    "problem.loss_function",
+)
 
 
 def split_at_edits(

@@ -47,7 +47,8 @@ def choose_backend(setup: ExperimentSetup) -> BackendPlan:
         return BackendPlan("serial", "it was selected")
     if setup.accumulates:
         if name != "auto":
-            raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
+            needed = "minibatches" if experiment.full_batch else "one pass, without micro-batches"
+            raise ValueError(f"evaluator {name} needs {needed}; use serial or auto")
         return BackendPlan("serial", "each gradient takes several passes")
     if name in ("vmap", "pool"):
         _require_suitable(name, setup)

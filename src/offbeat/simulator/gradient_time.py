@@ -72,7 +72,8 @@ def _measure(experiment: Experiment) -> float:
             plain=True
         )
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        batch = next(private_copy(problem.data().train).batches(experiment.batch_size))
+        size = min(experiment.batch_size, problem._pass_size)
+        batch = next(private_copy(problem.data().train).batches(size))
         inputs, targets = to_device(batch, experiment.device)
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
             with leaving_no_state(problem, module, device):
@@ -81,4 +82,4 @@ def _measure(experiment: Experiment) -> float:
                 if device.type != "cpu":
                     torch.accelerator.synchronize(device)
                 times.append(time.perf_counter() - began)
-    return min(times)
+    return min(times) * experiment.batch_size / size

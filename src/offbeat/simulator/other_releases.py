@@ -15,6 +15,7 @@ from ..experiments.identity.inputs import distinct_parts
 from ..experiments.identity.reachable import keeping_generators
 from ..migrations.runs import is_from_other_release
 from ..problems.evaluation import evaluate_model
+from ..problems.supervised import micro_batch_size_of
 from ..python_state.instances import leaving_no_state
 from ..runs.earlier_runs import read_record
 from ..runs.files import read_run
@@ -101,7 +102,8 @@ def _final_metrics(run: Run, batch_size: int | None, draw: int) -> dict[str, flo
         models = run._models(device)
         model = models.trained(run.state_dict, run._frozen, python_state=run._python_state)
         samples = getattr(problem.data(), experiment.evaluate_on).to(device)
-        size = None if batch_size == problem.batch_size else batch_size
+        is_usual = batch_size == problem.batch_size or micro_batch_size_of(problem)
+        size = None if is_usual else batch_size
         with seeded(experiment.seed + draw, device):
             return evaluate_model(problem, model, samples, size)
 

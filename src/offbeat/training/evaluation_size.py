@@ -54,15 +54,15 @@ def proposed_batch_size(
     except Exception as error:  # The evaluation itself reports what is wrong.
         if is_out_of_memory(error):
             raise
-        return problem.batch_size
+        return problem._pass_size
 
 
 def _fitting_size(problem: Problem, module: nn.Module, samples: Samples, policy: Policy) -> int:
     usual = evaluation_batch_size(problem, module, samples)
-    is_uniform = isinstance(samples, DatasetSplit) and samples.is_uniform(problem.batch_size)
+    is_uniform = isinstance(samples, DatasetSplit) and samples.is_uniform(problem._pass_size)
     if not (is_uniform or isinstance(samples, Split)) or is_compiled(module):
         return usual
-    count = min(problem.batch_size, len(samples))
+    count = min(problem._pass_size, len(samples))
     inputs, _ = next(samples.batches(count))
     with _LargestResult(sees_tuples=policy.adapts_evaluation) as largest:
         call_model(module, inputs)

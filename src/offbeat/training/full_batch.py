@@ -1,7 +1,8 @@
-"""Gradient backend for `full_batch`, under which each gradient covers a worker's whole shard."""
+"""Gradient backend that accumulates, for `full_batch` and for `micro_batch_size`."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 import torch
@@ -12,7 +13,7 @@ from ..problems.batch import Batch
 from ..problems.evaluation import evaluation_batch_size
 from ..problems.means import CHECKED_BATCHES, CountedBatches, batch_dependence, batch_mean
 from ..problems.seeding import GlobalRandomState
-from ..problems.supervised import penalty_of
+from ..problems.supervised import micro_batch_size_of, penalty_of
 from ..tensors.batch_norm import is_batch_norm
 from ..tensors.missing import mark_only
 from ..util.torch_private import Dropout
@@ -26,6 +27,7 @@ from .gradient_backends import (
 )
 from .loading import BatchLoader
 from .loss_scaling import Backward
+from .micro_batches import even_chunks, micro_batches
 from .thread_checks import MAX_SAVED_BYTES, saved_sizes
 
 
@@ -39,7 +41,7 @@ def chunk_size(
     turned off.
     """
     with fork_generators(next(module.parameters()).device), GlobalRandomState(0).active():
-        size = max(problem.batch_size, evaluation_batch_size(problem, module, train))
+        size = max(problem._pass_size, evaluation_batch_size(problem, module, train))
         if size >= shard_size:
             return size, None
         subset = train.sample(CHECKED_BATCHES * size)
@@ -94,10 +96,8 @@ class FullBatchEvaluator(Evaluator):
         mean, total_weight, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
         # The parameters that no chunk has used so far. They are marked, so that steps skip them.
         missing = set(range(len(buffer.parameters)))
-        # Split evenly, because batch norm cannot handle a last chunk of one sample.
-        for chunk in job.indices.tensor_split(-(-len(job.indices) // self._chunk_size)):
-            batch = self._loader.read(chunk, int(torch.randint(1 << 62, ())))
-            forward = partial(self._forward, batch, len(chunk))
+        for chunk, seed in self._chunks(job):
+            forward = partial(self._forward, self._loader.read(chunk, seed), len(chunk))
             loss, weight = forward()
             if weight:
                 total_weight += weight
@@ -108,6 +108,16 @@ class FullBatchEvaluator(Evaluator):
         job.vector = mean.to(job.snapshot.dtype)
         if self._marks:
             mark_only(job.vector, buffer.layout, missing)
+
+    def release(self) -> None:
+        self._buffer.release()
+
+    def _chunks(self, job: PendingGradient) -> Iterator[tuple[Tensor, int]]:
+        """Yield the indices and the seed of each chunk. Those of micro-batches are known ahead."""
+        if micro_batch_size_of(self._problem) is not None:
+            return micro_batches(job.indices, job.seed, self._chunk_size)
+        chunks = even_chunks(job.indices, self._chunk_size)
+        return ((chunk, int(torch.randint(1 << 62, ()))) for chunk in chunks)
 
     def _forward(self, batch: Batch, samples: int) -> tuple[Tensor, float]:
         """Return a chunk's loss and its weight, which is 0 if all of its targets are ignored."""

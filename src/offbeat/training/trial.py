@@ -93,7 +93,7 @@ class Trial:
                 parameter.data = parameter.new_zeros(()).expand_as(parameter)
 
     def indices(self, number: int) -> Tensor:
-        return minibatch_indices(self.problem, self.data.train, number * self.problem.batch_size)
+        return minibatch_indices(self.problem, self.data.train, number * self.problem._pass_size)
 
     def batch(self, number: int) -> Batch:
         """Return a new copy of a minibatch, since the model may modify it."""

@@ -81,7 +81,7 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     _require_data_and_batch_norm(name, module, data)
     loader = BatchLoader(data, str(_device(module)))
     inputs, _ = loader.read(minibatch_indices(problem, data.train), seed=0)
-    second_indices = minibatch_indices(problem, data.train, problem.batch_size)
+    second_indices = minibatch_indices(problem, data.train, problem._pass_size)
     second_inputs, targets = loader.read(second_indices, seed=0)
     with seeded(0, _device(module)), GlobalRandomState(0).active():
         states_before, constants_before = _generator_states(module), _copy_constants(module)
@@ -153,7 +153,7 @@ def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
     Raises:
         ValueError: if its forward pass fails.
     """
-    inputs, _ = next(data.test.batches(problem.batch_size))
+    inputs, _ = next(data.test.batches(problem._pass_size))
     with fork_generators(_device(module)), torch.no_grad():
         _checked_forward(problem, module, inputs)
 
@@ -224,9 +224,9 @@ def _error_text(error: Exception) -> str:
 
 def minibatch_indices(problem: Problem, part: Samples, start: int = 0) -> Tensor:
     """Return indices (b,) from `start`. They wrap around, as a loss may need a whole batch."""
-    if part.sequential and start + problem.batch_size > len(part):
+    if part.sequential and start + problem._pass_size > len(part):
         start = 0
-    return (start + torch.arange(min(problem.batch_size, len(part)))) % len(part)
+    return (start + torch.arange(min(problem._pass_size, len(part)))) % len(part)
 
 
 def _shape_text(outputs: object) -> str:

@@ -96,7 +96,7 @@ def _steps(experiment: Experiment) -> Iterator[float]:
     data = problem.data()
 
     def loss_on(split: Samples) -> Tensor:
-        batch = next(private_copy(split).batches(min(problem.batch_size, _MAX_BATCH_SIZE)))
+        batch = next(private_copy(split).batches(min(problem._pass_size, _MAX_BATCH_SIZE)))
         inputs, targets = data.augment(*batch) if data.augment and split is data.train else batch
         return problem.loss(call_model(model, inputs), targets)
 

@@ -63,7 +63,7 @@ def _measure_model(problem: Problem, train: Samples) -> list[float]:
     with GlobalRandomState(0).active(), leaving_no_state(problem, None, torch.device("cpu")):
         # Copy the model, since a factory may reuse layers whose buffers `forward` updates.
         model = copy.deepcopy(unwrap_compiled(problem.model())).train()
-        inputs, targets = next(train.batches(min(problem.batch_size, MAX_BATCH_SIZE)))
+        inputs, targets = next(train.batches(min(problem._pass_size, MAX_BATCH_SIZE)))
         if (augment := problem.data().augment) is not None:
             inputs, targets = augment(inputs, targets)
         outputs = call_model(model, inputs)
