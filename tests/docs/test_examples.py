@@ -17,6 +17,7 @@ from offbeat.problems.mnist import IDXSet
 from tests.support.examples import TEXT, run
 from tests.support.loop_ranks import VARIABLES, assert_fine, run_ranks
 from tests.support.published import idx, published
+from tests.support.torchvision_data import generate_downloads
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +48,15 @@ def test_train_example_learns_on_two_ranks(tmp_path: Path):
     accuracy = re.search(r"2 ranks, test accuracy ([\d.]+)%", ended[0].output)
     assert accuracy is not None
     assert float(accuracy[1]) > 90
+
+
+def test_cifar_example_learns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    generate_downloads(monkeypatch)
+    run(tmp_path, "cifar100_local_sgd.py", "12")
+    accuracy = re.search(r"test accuracy ([\d.]+)% after 12 epochs", capsys.readouterr().out)
+    assert accuracy is not None
+    assert float(accuracy[1]) > 40
 
 
 # MNIST

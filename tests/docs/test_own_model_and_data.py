@@ -148,15 +148,16 @@ def test_a_model_trains_on_the_built_in_data(page):
     assert run.metrics[-1].accuracy > 0.6
 
 
-def test_the_torchvision_example_trains(page, tmp_path, monkeypatch):
+@pytest.mark.parametrize("name", ["cifar", "augmented"])
+def test_the_torchvision_examples_train(name, page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     generate_downloads(monkeypatch)
     names = dict(page)
     for block in BLOCKS:
-        if "torchvision" in block:
+        if "cifar10" in block:
             exec(block, names)
     optimizer = partial(torch.optim.SGD, lr=0.003, momentum=0.9)
-    run = simulate(page, problem=names["cifar"], optimizer=optimizer)
+    run = simulate(page, problem=names[name], optimizer=optimizer)
     assert run.metrics[0].accuracy < 0.3
     assert run.metrics[-1].accuracy > 0.8
 
