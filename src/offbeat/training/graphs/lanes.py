@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ...problems.batch import are_identical, leaves
 from ...tensors.batch_norm import drop_running_statistics
-from ...util.devices import pinned
+from ...util.devices import pinned, send
 from ..determinism import fork_generators
 from ..gradient_backends import PendingGradient, SerialEvaluator, wide_sum
 from ..loading import augment_seed
@@ -90,8 +90,10 @@ class Lane:
         return Started(self.stream.record_event(), gradient, report, self._for_model.get_state())
 
     def close(self) -> None:
-        """Destroy the graph now. Later, that could free the cuBLAS workspace of a newer one."""
-        self.stream.synchronize()
+        """Destroy the graph, whose jobs must have ended.
+
+        Left to the garbage collector, that could free the cuBLAS workspace of a newer graph.
+        """
         self._outputs.clear()
         self._graph.reset()
         _IDLE_STREAMS[self._device].append(self.stream)
@@ -150,6 +152,8 @@ class Lanes:
             torch.accelerator.current_stream(self._device).wait_stream(lane.stream)
 
     def close(self) -> None:
+        self.settle()
+        torch.accelerator.current_stream(self._device).synchronize()
         while self._lanes:
             self._lanes.pop().close()
 
@@ -187,10 +191,11 @@ class Lanes:
             try:
                 lane.capture(self.serial, inputs)
                 started = lane.start(job, inputs)
-                started.done.synchronize()
+                torch.accelerator.current_stream(self._device).wait_event(started.done)
                 if not are_identical(started.gradient, expected.vector):
                     raise NoGraph("a graph's gradient differs from the serial one")
             except BaseException:
+                lane.stream.synchronize()
                 lane.close()
                 raise
         self._lanes.append(lane)
@@ -204,7 +209,7 @@ def _copy_on(device: torch.device, inputs: Inputs) -> Any:
     """Copy the values, since a model may modify them. Tensors that share memory still do so."""
     if inputs.gather is None:
         return copy.deepcopy(inputs.values)
-    return inputs.values.to(device, copy=True)
+    return send(inputs.values.clone(), device)
 
 
 def _batch_from(values: Any, inputs: Inputs) -> Any:
