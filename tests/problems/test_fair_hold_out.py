@@ -81,6 +81,7 @@ def test_each_group_keeps_a_sample():
     groups = ROWS.clamp(max=100)
     data = problem_of(validation=0.1, groups=groups).data()
     assert data.groups.unique().tolist() == list(range(101))
+    assert len(data.validation) == 20
     assert sorted([*rows_of(data.train), *rows_of(data.validation)]) == ROWS.tolist()
     assert len(held_out(problem_of(validation=0.1, groups=ROWS))) == 20
 

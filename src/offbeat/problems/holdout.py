@@ -28,49 +28,59 @@ def hold_out[S: Samples](split: S, fraction: float, *, shuffle: bool = False) ->
 
 
 def hold_out_indices(
-    split: Samples, fraction: float, *, shuffle: bool = False, labels: Tensor | None = None
+    split: Samples, fraction: float, *, shuffle: bool = False
 ) -> tuple[Tensor, Tensor]:
-    """Return the indices of the samples that `hold_out` keeps and holds out.
-
-    `labels` (N,) replaces the split's known labels.
-    """
-    check_fraction(fraction)
-    require_cpu_as_default()
-    samples = len(split)
-    if samples < 2:
-        raise ValueError(f"a hold-out split needs at least two samples, got {samples}")
-    order = torch.arange(samples)
-    count = min(max(round(fraction * samples), 1), samples - 1)
+    """Return the indices of the samples that `hold_out` keeps and holds out."""
+    count = _held_count(split, fraction)
+    order = torch.arange(len(split))
     if split.sequential:
         return order[count:], order[:count]
-    if shuffle:
-        # Unlike Generator, RandomState gives the same stream in every version of NumPy.
-        order = torch.from_numpy(np.random.RandomState(0).permutation(samples))
-    labels = split.known_labels() if labels is None else labels
-    if labels is not None and are_class_indices(labels):
-        order = order[labels.cpu()[order].argsort(stable=True)]
-    # Take the midpoints of `count` equal intervals.
-    places = ((2 * torch.arange(count) + 1) * samples) // (2 * count)
-    held = torch.zeros(samples, dtype=torch.bool)
-    held[order[places]] = True
-    return (~held).nonzero().flatten(), held.nonzero().flatten()
+    return _divide(len(split), _shuffled(split) if shuffle else order, count, split.known_labels())
 
 
 def fair_hold_out(split: Samples, fraction: float, groups: Tensor | None) -> tuple[Tensor, Tensor]:
     """Like `hold_out_indices` with `shuffle`, but keep a sample of each of the `groups` (N,).
 
-    It stratifies by any labels that can be found without reading a sample.
+    It stratifies by any labels that can be found without reading a sample. The groups are ignored
+    if they would leave less than half of the hold-out, as when each sample is its own group.
     """
-    kept, held = hold_out_indices(split, fraction, shuffle=True, labels=split.labels_to_check())
-    if groups is None:
-        return kept, held
-    groups = groups.cpu()
-    of_lost_groups = held[~torch.isin(groups[held], groups[kept])]
-    _, firsts = np.unique(groups[of_lost_groups].numpy(), return_index=True)
-    returned = of_lost_groups[firsts]
-    if len(returned) == len(held):  # As when each sample is a group. Validation needs some.
-        return kept, held
-    return torch.cat([kept, returned]).sort().values, held[~torch.isin(held, returned)]
+    if split.sequential:
+        return hold_out_indices(split, fraction)
+    count = _held_count(split, fraction)
+    order = _shuffled(split)
+    if groups is not None:
+        _, firsts = np.unique(groups.cpu()[order].numpy(), return_index=True)
+        spare = torch.from_numpy(np.delete(order.numpy(), firsts))
+        if 2 * len(spare) >= count:
+            order = spare
+    return _divide(len(split), order, min(count, len(order)), split.labels_to_check())
+
+
+def _held_count(split: Samples, fraction: float) -> int:
+    check_fraction(fraction)
+    require_cpu_as_default()
+    samples = len(split)
+    if samples < 2:
+        raise ValueError(f"a hold-out split needs at least two samples, got {samples}")
+    return min(max(round(fraction * samples), 1), samples - 1)
+
+
+def _shuffled(split: Samples) -> Tensor:
+    # Unlike Generator, RandomState gives the same stream in every version of NumPy.
+    return torch.from_numpy(np.random.RandomState(0).permutation(len(split)))
+
+
+def _divide(
+    samples: int, order: Tensor, count: int, labels: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Return the kept and the held-out indices, given the candidates for the latter in `order`."""
+    if labels is not None and are_class_indices(labels):
+        order = order[labels.cpu()[order].argsort(stable=True)]
+    # Take the midpoints of `count` equal intervals.
+    places = ((2 * torch.arange(count) + 1) * len(order)) // (2 * count)
+    held = torch.zeros(samples, dtype=torch.bool)
+    held[order[places]] = True
+    return (~held).nonzero().flatten(), held.nonzero().flatten()
 
 
 def check_fraction(fraction: float) -> None:
