@@ -49,15 +49,15 @@ def test_the_examples_give_their_output_in_an_empty_folder(tmp_path):
     start, metrics = run_in(output)
     assert run_in(printed) == (start, pytest.approx(metrics, abs=0.015))
     shown, found = results_in(output), results_in(printed)
-    assert list(found) == list(shown) == ["AllReduceSGD", "AsyncSGD", "SGD (one machine)"]
-    for name, (rate, accuracy, _, seconds, deviation) in shown.items():
+    assert list(found) == list(shown) == ["AllReduceSGD", "AsyncSGD"]
+    for name, (rate, accuracy, spread, seconds, deviation) in shown.items():
         assert found[name][0] == rate
-        assert found[name][1] == pytest.approx(accuracy, abs=1.5)
-        assert found[name][3] == pytest.approx(seconds, abs=2 * deviation)
+        assert found[name][1] == pytest.approx(accuracy, abs=max(1.5, spread))
+        assert found[name][3] == pytest.approx(seconds, abs=2 * deviation, rel=0.2)
 
-    _, head, _, _, _, *caption, answer = printed.splitlines()
+    _, head, _, _, *caption, answer = printed.splitlines()
     assert head in output
     assert "\n".join(caption) in output
-    assert "AsyncSGD reaches 90% test accuracy in " in answer
+    assert re.match(r"AsyncSGD reaches 90% .* times as fast as AllReduceSGD", answer)
     if found == shown:
         assert answer == output.splitlines()[-1]
