@@ -113,7 +113,7 @@ def held_out(program, run, folder):
     problem = run.experiment.problem
     data = problem.data()
     count, size = len(data.validation), program.micro_batch or program.batch
-    assert count == 1 or count % size != 1, "hold-out: ends with one sample"
+    assert count % size != 1, "hold-out: ends with one sample"
     if program.groups:
         assert len(data.groups.unique()) == len(problem.groups.unique()), "hold-out: took a group"
     if program.validation > 0.3:
