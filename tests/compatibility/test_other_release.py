@@ -11,8 +11,9 @@ import torch
 import torch.nn.functional as F
 
 import offbeat
+from offbeat.cli import main
 from offbeat.methods import AllReduceSGD, AsyncSGD
-from offbeat.problems import Split, Supervised, evaluation
+from offbeat.problems import Digits, Split, Supervised, evaluation
 
 SMALL = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=64)}
 KINDS = ["comparison", "sweep", "light", "run"]
@@ -109,6 +110,32 @@ def test_work_trains_again_once_if_its_model_gives_other_metrics(kind, capsys):
     before = written()
     result(kind)
     assert written() == before
+
+
+def test_a_run_that_trains_again_keeps_its_rule(capsys):
+    def train(counts):
+        settings = SMALL | {"budget": offbeat.Budget(samples=64, counts=counts)}
+        return offbeat.simulate(AsyncSGD(), problem(), directory="out", resume=True, **settings)
+
+    with other_evaluation():
+        train("begun")
+    mark_as_earlier()
+    train(None)
+    assert "training it again" in capsys.readouterr().err
+    assert offbeat.load_run("out").description.config["budget"]["counts"] == "begun"
+
+
+def test_the_command_trains_again_if_it_says_so(capsys):
+    budget = ["--budget.samples", "64"]
+    with mock.patch.object(Digits, "loss", lambda _, *pair: 2 * F.cross_entropy(*pair)):
+        assert main(["simulate", "--method", "SGD", "--workers", "1", "--out", "out", *budget]) == 0
+    mark_as_earlier()
+    assert main(["simulate", "--resume", "out", *budget]) == 0
+    said = capsys.readouterr().err
+    assert "training it again" in said
+    assert "already ended" not in said
+    new, old = (offbeat.load_run(path).metrics[0].loss for path in ("out", "out/earlier/1"))
+    assert old == pytest.approx(2 * new)
 
 
 class Noisy(torch.utils.data.Dataset):

@@ -112,6 +112,13 @@ def test_a_new_run_is_refused_and_a_saved_one_resumes(ambiguous, as_earlier_rele
     assert simulate(resume=True, **saving).metrics[-1].samples == 400
 
 
+def test_a_finished_run_is_loaded_and_continued(ambiguous, as_earlier_release, tmp_path):
+    saving = {"directory": tmp_path / "run", "checkpoint": 60, "resume": True, **ambiguous[0]}
+    as_earlier_release(simulate, **saving)
+    assert simulate(**saving).metrics[-1].samples == 400
+    assert simulate(budget=Budget(samples=480), **saving).metrics[-1].samples == 480
+
+
 @pytest.mark.parametrize("grid", [sweep, compare])
 def test_a_saved_grid_grows(grid, ambiguous, as_earlier_release, tmp_path):
     settings = ambiguous[0] | {"directory": tmp_path / "grid"}

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import torch
 
+from ..experiments.conventions import Conventions
 from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import is_own_problem
 from ..experiments.identity.reachable import keeping_generators
@@ -37,13 +38,15 @@ def visible_gpu() -> str | None:
     return accelerator.type if count > 0 else None
 
 
-def with_default_device(experiments: Sequence[Experiment], saved: object) -> list[Experiment]:
+def with_default_device(
+    experiments: Sequence[Experiment], saved: Conventions | None
+) -> list[Experiment]:
     """Give the experiments of a call without a device that of the `saved` work or of their model.
 
     They all get the same one, which the first decides.
     """
-    if isinstance(saved, str):
-        return [replace(experiment, device=saved) for experiment in experiments]
+    if saved is not None and saved.device is not None:
+        return [saved.apply_device(experiment) for experiment in experiments]
     gpu = visible_gpu()
     if gpu is None:
         return list(experiments)
