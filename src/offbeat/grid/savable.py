@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ..experiments.experiment import Experiment
-from ..experiments.identity.inputs import distinct_parts, is_own_problem
+from ..experiments.identity.inputs import distinct_parts
 from ..experiments.identity.reachable import keeping_generators
 from ..experiments.model_state import refuse_unsavable, unsavable_entry
+from ..problems.own import is_own_problem
 from ..problems.seeding import GlobalRandomState
 from ..util.devices import using_threads
 

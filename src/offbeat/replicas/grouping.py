@@ -20,9 +20,9 @@ from ..cluster import Cluster
 from ..compression import Compressor
 from ..core.method import Method
 from ..experiments.experiment import Experiment, OptimizerClass
-from ..experiments.identity.inputs import is_own_problem
 from ..methods import SGD
 from ..problems import IID, Problem
+from ..problems.own import is_own_problem
 from ..problems.seeding import GlobalRandomState
 from ..schedule import TorchSchedule
 from ..simulator.isolation import outside_callers_modes

@@ -6,9 +6,9 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 
-from ..experiments.identity.inputs import is_own_problem
 from ..experiments.metrics import has_known_direction, higher_is_better
 from ..problems import Problem
+from ..problems.own import is_own_problem
 
 
 def declared_directions(problem: Problem) -> dict[str, bool]:

@@ -12,8 +12,8 @@ import torch
 
 from ..experiments.conventions import Conventions
 from ..experiments.experiment import Experiment
-from ..experiments.identity.inputs import is_own_problem
 from ..experiments.identity.reachable import keeping_generators
+from ..problems.own import is_own_problem
 from ..training.determinism import seeded
 from ..util.devices import using_threads
 from ..util.notices import for_caller, say_once

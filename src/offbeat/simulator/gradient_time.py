@@ -11,10 +11,10 @@ from ..cluster import Cluster
 from ..cluster.speeds import mean_seconds
 from ..cluster.units import format_seconds
 from ..experiments.experiment import Experiment
-from ..experiments.identity.inputs import is_own_problem
 from ..problems import CSV, CausalLM, ImageFolder, Problem, call_model
 from ..problems.batch import to_device
 from ..problems.datasets import private_copy
+from ..problems.own import is_own_problem
 from ..python_state.instances import leaving_no_state
 from ..tensors.fast_paths import gradients
 from ..training.determinism import seeded

@@ -9,8 +9,7 @@ from typing import Any
 import torch
 
 from ..problems.seeding import GlobalRandomState
-from ..training.determinism import plain_modes
-from ..training.gradient_backends import seed_generators
+from ..training.determinism import plain_modes, seed_generators
 from ..util.devices import AUTOCAST_DTYPES
 
 

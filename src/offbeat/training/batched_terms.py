@@ -9,8 +9,8 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from ..problems.supervised import Penalty
-from .determinism import fork_generators
-from .gradient_backends import PendingGradient, seed_generators
+from .determinism import fork_generators, seed_generators
+from .gradient_backends import PendingGradient
 
 
 def noise_of(jobs: Sequence[PendingGradient], draw: Callable[[], Tensor]) -> list[Tensor]:

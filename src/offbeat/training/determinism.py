@@ -3,16 +3,36 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any
 
+import numpy as np
 import torch
 from torch.utils import deterministic
 
 from ..problems.seeding import GlobalRandomState
 from ..util.devices import AUTOCAST_DTYPES
 from .attention import deterministic_attention
-from .gradient_backends import seed_generators
+
+
+def seed_generators(seed: int, device: torch.device) -> None:
+    """Seed the generators of the CPU and of `device`, in about a microsecond.
+
+    `torch.manual_seed` takes nearly a millisecond, because it records a stack trace for each kind
+    of accelerator that is not in use.
+    """
+    torch.default_generator.manual_seed(seed)
+    if device.type != "cpu":
+        accelerator: Any = torch.get_device_module(device)
+        getattr(accelerator, "manual_seed_all", accelerator.manual_seed)(seed)
+
+
+def seed_python_generators(seed: int) -> None:
+    """Seed NumPy and `random`. This is too slow to do for gradients that do not use them."""
+    random.seed(seed)
+    np.random.seed(random.getrandbits(32))
 
 
 def fork_generators(device: torch.device) -> AbstractContextManager[None]:

@@ -17,14 +17,8 @@ from ..problems.supervised import micro_batch_size_of, penalty_of
 from ..tensors.batch_norm import is_batch_norm
 from ..tensors.missing import mark_only
 from ..util.torch_private import Dropout
-from .determinism import fork_generators
-from .gradient_backends import (
-    EvaluationBuffer,
-    Evaluator,
-    PendingGradient,
-    seed_generators,
-    seed_python_generators,
-)
+from .determinism import fork_generators, seed_generators, seed_python_generators
+from .gradient_backends import EvaluationBuffer, Evaluator, PendingGradient
 from .loading import BatchLoader
 from .loss_scaling import Backward
 from .micro_batches import even_chunks, micro_batches

@@ -8,7 +8,6 @@ of parameters. The simulator submits a job with `ask` when a worker requests a g
 from __future__ import annotations
 
 import math
-import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -43,6 +42,7 @@ from ..tensors.parameters import (
 from ..tensors.vectors import LARGE
 from ..util.errors import RunError
 from ..util.random_state import comparable_random_state
+from .determinism import seed_generators, seed_python_generators
 from .loss_scaling import Backward
 from .proof import Proof
 from .thread_checks import global_generator_forbidden, is_compiled
@@ -99,24 +99,6 @@ def read_losses(jobs: Sequence[PendingGradient], losses: Tensor, checks: Tensor)
 def wide_sum(vector: Tensor) -> Tensor:
     """Return the sum of a gradient, for `read_losses`. In 16 bits, it would easily overflow."""
     return vector.sum(dtype=torch.promote_types(vector.dtype, torch.float32))
-
-
-def seed_generators(seed: int, device: torch.device) -> None:
-    """Seed the generators of the CPU and of `device`, in about a microsecond.
-
-    `torch.manual_seed` takes nearly a millisecond, because it records a stack trace for each kind
-    of accelerator that is not in use.
-    """
-    torch.default_generator.manual_seed(seed)
-    if device.type != "cpu":
-        accelerator: Any = torch.get_device_module(device)
-        getattr(accelerator, "manual_seed_all", accelerator.manual_seed)(seed)
-
-
-def seed_python_generators(seed: int) -> None:
-    """Seed NumPy and `random`. This is too slow to do for gradients that do not use them."""
-    random.seed(seed)
-    np.random.seed(random.getrandbits(32))
 
 
 class EvaluationBuffer:

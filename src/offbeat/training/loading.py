@@ -28,8 +28,7 @@ from ..system.main_script import importing_main
 from ..system.pickling import Call, needs_script
 from ..system.shared_arrays import SharedArrays, temporary_folder
 from ..system.workers import WorkerContext
-from .determinism import fork_generators
-from .gradient_backends import seed_generators
+from .determinism import fork_generators, seed_generators
 
 
 class BatchLoader:

@@ -6,7 +6,8 @@ Built-in problems keep the choices of their published results. Other code reads 
 from dataclasses import dataclass
 
 from ..experiments.experiment import Experiment
-from ..experiments.identity.inputs import is_own_problem, may_have_own_split
+from ..experiments.identity.inputs import may_have_own_split
+from ..problems.own import is_own_problem
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,8 +16,8 @@ import torch
 from torch import nn
 
 from ..experiments.experiment import Experiment
-from ..experiments.identity.inputs import is_own_problem
 from ..problems import Objective, Problem, Supervised
+from ..problems.own import is_own_problem
 from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import LARGE
 from ..util.devices import using_threads

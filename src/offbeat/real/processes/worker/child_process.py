@@ -38,10 +38,9 @@ from ....system.allocator import keep_freed_memory, release_freed_memory
 from ....system.forks import exit_immediately, preload
 from ....system.interrupts import leave_signals_to_parent
 from ....training.attention import use_math_attention
-from ....training.determinism import deterministic_kernels
+from ....training.determinism import deterministic_kernels, seed_generators, seed_python_generators
 from ....training.divergence import require_finite
 from ....training.experiment_setup import ExperimentSetup
-from ....training.gradient_backends import seed_generators, seed_python_generators
 from ....training.worker_check import has_same_steps
 from ....util.errors import Failure, RunError, user_code_location, user_traceback
 from ...host.devices import own_device, set_current_device
