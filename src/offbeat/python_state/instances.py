@@ -18,17 +18,20 @@ from .packing import Packed, unpack
 _NOT_IN_A_GRADIENT = ("model_factory", "collate_fn", "augment")
 
 
-def roots_of(problem: Problem, module: nn.Module | None, device: torch.device) -> dict[str, Any]:
+def roots_of(
+    problem: Problem, module: nn.Module | None, device: torch.device | None
+) -> dict[str, Any]:
     """Return the objects that may keep state: the problem's loss, penalty and so on, and `module`.
 
-    The model is last, so that the other paths do not depend on whether there is one.
+    The model is last, so that the other paths do not depend on whether there is one. Without a
+    `device`, the loss is the user's own object, and never its copy on a device.
     """
     roots: dict[str, Any] = {
         name: value
         for name, value in vars(problem).items()
         if callable(value) and name not in _NOT_IN_A_GRADIENT
     }
-    if "loss_function" in roots:
+    if "loss_function" in roots and device is not None:
         outputs = torch.empty(0, device=device)
         roots["loss_function"] = on_device_of(outputs, roots["loss_function"])
     return roots | {MODEL: module}
@@ -45,6 +48,21 @@ def leaving_no_state(
         yield baseline
     finally:
         baseline.undo()
+
+
+@contextmanager
+def loss_in_eval_mode(problem: Problem, device: torch.device) -> Generator[None]:
+    """Put a loss module in eval mode. Then restore each part's mode, which may have been eval."""
+    roots = roots_of(problem, None, device).values()
+    losses = [root for root in roots if isinstance(root, nn.Module)]
+    modes = [(part, part.training) for loss in losses for part in loss.modules()]
+    try:
+        for loss in losses:
+            loss.eval()
+        yield
+    finally:
+        for part, mode in modes:
+            part.training = mode
 
 
 def repeat_state(problem: Problem, module: nn.Module, device: torch.device) -> None:

@@ -185,7 +185,7 @@ class Gradients:
             self._evaluator.drop(job)
 
     def settle(self) -> None:
-        """Prepare for the user's callbacks to run."""
+        """Prepare for an evaluation and the user's callbacks."""
         self._evaluator.settle()
 
     def save(self) -> dict[str, Any]:

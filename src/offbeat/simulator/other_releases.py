@@ -16,7 +16,7 @@ from ..experiments.identity.reachable import keeping_generators
 from ..migrations.runs import is_from_other_release
 from ..problems.evaluation import evaluate_model
 from ..problems.supervised import micro_batch_size_of
-from ..python_state.instances import leaving_no_state
+from ..python_state.instances import leaving_no_state, loss_in_eval_mode
 from ..runs.earlier_runs import read_record
 from ..runs.files import read_run
 from ..runs.run import Run
@@ -98,6 +98,7 @@ def _final_metrics(run: Run, batch_size: int | None, draw: int) -> dict[str, flo
         keeping_generators(experiment),
         using_threads(experiment.threads),
         leaving_no_state(problem, None, device, run._python_state),
+        loss_in_eval_mode(problem, device),
     ):
         models = run._models(device)
         model = models.trained(run.state_dict, run._frozen, python_state=run._python_state)

@@ -166,6 +166,7 @@ class _Beginning(Simulation):
 
     def _split_losses(self) -> list[float]:
         model = self.method.model(self._evaluations.nodes)
+        self.evaluation.switches_loss = False  # Saved probes must stay comparable.
         columns = self.evaluation.columns(model)
         losses = [columns["loss"], columns["train_loss"]]
         if len(self.setup.data.validation) and self.experiment.evaluate_on == "test":

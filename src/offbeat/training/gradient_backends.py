@@ -363,6 +363,9 @@ class PoolEvaluator(Evaluator):
         serial = self._serial or self._fall_back()
         self._submit(serial.answer, job).result()
 
+    def settle(self) -> None:
+        wait([*self._pending.values(), *self._dropped])  # The threads share the loss.
+
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
 
