@@ -51,6 +51,19 @@ def own_generator():
     return lambda x: x * torch.rand(32, generator=generator)
 
 
+@pytest.mark.timeout(60)
+def test_a_closed_pool_settles_although_it_cancelled_jobs():
+    make = partial(Around, nn.Identity)
+    start = nn.utils.parameters_to_vector(make().parameters()).detach()
+    pool = PoolEvaluator(make, F.cross_entropy, TRAIN, 1)
+    jobs = [PendingGradient(start, torch.arange(128), seed) for seed in range(200)]
+    for job in jobs:
+        pool.ask(job)
+    pool.close()
+    pool.settle()
+    assert jobs[-1].vector is None
+
+
 def assert_matches_serial(make_layer, *, concurrent):
     make, results = partial(Around, make_layer), []
     start = nn.utils.parameters_to_vector(make().parameters()).detach()

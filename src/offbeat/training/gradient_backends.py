@@ -364,7 +364,8 @@ class PoolEvaluator(Evaluator):
         self._submit(serial.answer, job).result()
 
     def settle(self) -> None:
-        wait([*self._pending.values(), *self._dropped])  # The threads share the loss.
+        # The threads share the loss. `wait` would never return for a job that `close` cancelled.
+        wait([future for future in (*self._pending.values(), *self._dropped) if not future.done()])
 
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
