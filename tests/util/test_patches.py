@@ -146,5 +146,6 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "experiments/identity/tolerant.py",
         "simulator/kept_variables.py",
         "core/messages.py",
+        "problems/stock/steps.py",  # Recognizes torchvision's own method, and declines if in doubt.
         "training/proof/reach.py",  # Reads the user's code, and fails if in doubt.
     }
