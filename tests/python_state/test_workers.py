@@ -149,7 +149,7 @@ def test_progress_sees_the_leader_and_its_changes_reach_every_worker():
     assert not run.trace.gradients["loss"][3 * WORKERS :].any()
 
 
-def test_a_tracked_function_sees_the_leader_and_cannot_advance_it():
+def test_a_tracked_function_sees_the_leader_and_advances_it_by_calling_the_loss():
     def step(state):
         state.evaluate(state.parameters)
         before = loss.gain.step
@@ -159,7 +159,24 @@ def test_a_tracked_function_sees_the_leader_and_cannot_advance_it():
 
     loss = Loss(Attribute)
     run = train(problem_of(loss=loss), track=[step], evaluate_every=len(X))
-    assert [row["step"] for row in run.metrics] == list(range(STEPS + 1))
+    assert [row["step"] for row in run.metrics] == [0, *range(1, 2 * STEPS, 2)]
+
+
+def test_a_tracked_function_empties_the_list_of_every_worker():
+    def count(state):
+        found = len(loss.values)
+        loss.values.clear()
+        return {"count": found}
+
+    class Meter(nn.MSELoss):
+        def forward(self, outputs, targets):
+            self.values += [0.0] * self.training
+            return super().forward(outputs, targets)
+
+    loss = Meter()
+    loss.values = []
+    run = train(problem_of(loss=loss), track=[count], evaluate_every=2 * len(X))
+    assert [row["count"] for row in run.metrics] == [0, 2, 2, 2, 2]
 
 
 def test_a_list_that_other_code_assigns_is_each_workers_own():

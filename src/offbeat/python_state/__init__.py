@@ -7,7 +7,8 @@ gradient, and taken out again afterwards.
 Global variables, closures and iterators stay shared.
 
 Evaluations, `run.model()`, `track`, `analyze` and `progress` see the state of the worker with the
-most gradients, and do not advance it. What `progress` sets replaces that value for all workers.
+most gradients. Only `track` and `progress` can change it: what they set replaces that value for all
+workers. A list that training only fills is copied for each gradient, so empty it in one of them.
 
 `baseline.py` finds and undoes changes, and `packing.py` turns them into plain data. `workers.py`
 keeps them for each worker, and `instances.py` lends them to other instances of the model.

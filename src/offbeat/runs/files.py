@@ -49,7 +49,7 @@ from .frozen import Frozen
 from .outcome import History
 
 PYTHON_STATE_FILE = "python_state.safetensors"
-"""A run has this file only if training changed an attribute of its model or loss."""
+"""A run has this file only if training changed its model or loss, or a callback has state."""
 RUN_FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors", PYTHON_STATE_FILE)
 """The files of a run directory, apart from run.json, which is written last."""
 

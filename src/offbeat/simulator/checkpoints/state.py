@@ -28,6 +28,7 @@ from ...training.checkpoint import Checkpoint
 from ...util.files import Content
 from ...util.notices import note_fields
 from ..simulation import Simulation
+from .callbacks import CallbackEffects
 from .rounds import Log, Replay, Surroundings
 from .schema import CALLBACKS, declare, declared, fields_of, set_fields
 from .values import Reference, dumps, loads
@@ -48,7 +49,9 @@ class _Ended:
 declare(_Ended, "rank", name="Ended")
 
 
-def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
+def save(
+    simulation: Simulation, logs: Mapping[int, Log], callbacks: CallbackEffects
+) -> dict[str, Content]:
     """Return the contents of both files, by name. The caller saves the node states and series."""
     scheduler, parts = simulation.scheduler, simulation.parts()
     part_names = {id(value): name for name, value in (parts | simulation.series()).items()}
@@ -81,6 +84,7 @@ def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
         "nodes": [
             (node, Surroundings.of(simulation, node), _checksum(simulation, node)) for node in nodes
         ],
+        "callbacks": callbacks.save(),
         "gradients": simulation.gradients.save(),
         "generator": torch.get_rng_state(),
         "device_generator": _device_generator_state(simulation.setup.initial.device),
@@ -90,7 +94,7 @@ def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
     return {ROUNDS_FILE: dumps(logs_without_state), SIMULATOR_FILE: dumps(runtime, reference_to)}
 
 
-def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
+def load(simulation: Simulation, checkpoint: Checkpoint, callbacks: CallbackEffects) -> list[int]:
     """Restore a simulation that has not begun, except for its `series`.
 
     Returns:
@@ -126,6 +130,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
         surroundings.restore(simulation, node)
         if _checksum(simulation, node) != expected:
             differing.append(node.rank)
+    callbacks.load(runtime["callbacks"])  # The pending gradients may read what they have set.
     simulation.gradients.load(runtime["gradients"])
     simulation.setup.notes[:] = read_notes(runtime)
     torch.set_rng_state(runtime["generator"])

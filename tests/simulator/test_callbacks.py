@@ -1,0 +1,163 @@
+"""A resumed run has what its callbacks set and remember, or names those that it cannot restore."""
+
+import dataclasses
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+import offbeat
+from offbeat.methods import AsyncSGD
+from offbeat.problems import Split, Supervised
+from offbeat.simulator.checkpoints import Checkpointing
+from offbeat.testing.resumption import is_same_run
+
+X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+DATA = Split(X, X[:, :2].argmax(1))
+NOT_RESTORED = "were not restored"
+
+
+@pytest.fixture(autouse=True)
+def virtual_intervals(monkeypatch):
+    monkeypatch.setattr(Checkpointing, "_now", lambda _, simulation: simulation.clock.now / 1e9)
+
+
+@pytest.fixture
+def saving(tmp_path):
+    return {"directory": tmp_path, "checkpoint": 0.03, "resume": True}
+
+
+def linear():
+    return nn.Linear(4, 2)
+
+
+def train(epochs, loss=F.cross_entropy, factory=linear, **options):
+    problem = Supervised(
+        model_factory=factory, train=DATA, test=DATA, loss_function=loss, batch_size=4
+    )
+    options |= {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(epochs=epochs)}
+    return offbeat.simulate(AsyncSGD(), problem, evaluate_every="epoch", **options)
+
+
+class Weighted(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = 1.0
+        self.register_buffer("scale", torch.ones(()))
+
+    def forward(self, outputs, targets):
+        return self.weight * self.scale * F.cross_entropy(outputs, targets)
+
+
+class Counting(Weighted):
+    def forward(self, outputs, targets):
+        self.weight *= 1.05
+        return super().forward(outputs, targets)
+
+
+class Scaled(nn.Linear):
+    def __init__(self, config):
+        super().__init__(4, 2)
+        self.config = config
+
+    def forward(self, inputs):
+        return super().forward(inputs) * self.config.weight
+
+
+def annealing(kind):
+    """Return new arguments, as each execution of a script does."""
+    loss = Counting() if kind == "counter" else Weighted()
+    config = SimpleNamespace(weight=1.0)
+
+    def anneal(_):
+        if kind == "tensor":
+            loss.scale.mul_(0.5)
+        else:
+            (config if kind == "model" else loss).weight *= 0.5
+
+    callback = {"track": [anneal]} if kind == "track" else {"progress": anneal}
+    return {"loss": loss, "factory": partial(Scaled, config), **callback}
+
+
+@pytest.mark.parametrize("kind", ["number", "tensor", "model", "track", "counter"])
+def test_what_a_callback_sets_survives_two_resumptions(kind, saving):
+    for epochs in 2, 3, 4:
+        run = train(epochs, **annealing(kind), **saving)
+    assert is_same_run(run, train(4, **annealing(kind)))
+
+
+class Best:
+    def __init__(self):
+        self.seen = []
+
+    def keep(self, state):
+        self.seen.append(state.parameters)
+
+    __call__ = keep
+
+    def stop(self, row):
+        if len(self.seen) == 5:
+            raise StopIteration
+
+    def state_dict(self):
+        return {"seen": self.seen}
+
+    def load_state_dict(self, state):
+        self.seen = state["seen"]
+
+
+@dataclasses.dataclass
+class BestWithFields(Best):
+    seen: list = dataclasses.field(default_factory=list)
+
+
+@pytest.mark.parametrize(
+    ("make", "tracked"),
+    [
+        (Best, lambda best: best.keep),
+        (Best, lambda best: best),
+        (BestWithFields, lambda best: best.keep),
+        (BestWithFields, lambda best: best),
+    ],
+)
+def test_a_callback_with_a_state_dict_is_restored(make, tracked, saving):
+    def result(epochs, best, **options):
+        run = train(epochs, track=[tracked(best)], progress=best.stop, **options)
+        assert NOT_RESTORED not in str(run.notes)
+        return torch.stack(best.seen).tolist()
+
+    expected, best = result(9, make()), make()
+    assert result(2, best, **saving) == expected[:3]
+    assert result(3, best, **saving) == expected[:4]  # A notebook keeps the object.
+    assert result(9, make(), **saving) == expected
+    assert result(9, make(), **saving) == expected  # It is only loaded.
+
+
+class Unstorable(Best):
+    def state_dict(self):
+        return {"seen": iter(self.seen)}
+
+
+def test_other_callbacks_are_named_once_and_left_alone(saving, capsys):
+    def log(row):
+        rows.append(row.epoch)
+
+    rows = []
+    train(3, track=["lr", Unstorable().keep], progress=log, **saving)
+    assert NOT_RESTORED not in capsys.readouterr().err
+    rows = ["mine"]
+    run = train(4, track=["lr", Unstorable().keep], progress=log, **saving)
+    assert rows in (["mine", 3, 4], ["mine", 2, 3, 4])
+    [note] = [note for note in run.notes if NOT_RESTORED in note]
+    assert "Best.keep, log were" in note
+    assert capsys.readouterr().err.count(NOT_RESTORED) == 1
+    train(4, track=["lr", Unstorable().keep], progress=log, **saving)
+    assert "had already finished, and the variables of" in capsys.readouterr().err
+
+
+def test_a_progress_bar_gets_no_note(saving):
+    train(1, progress=True, **saving)
+    assert NOT_RESTORED not in str(train(2, progress=True, **saving).notes)
