@@ -48,8 +48,8 @@ def require_finite(
     contain -inf, as an additive mask does.
 
     Raises:
-        Diverged: if either is not finite. The message names the worker and the step, and blames
-            the data if the job's minibatch from `train` is not finite.
+        Diverged: if either is not finite. The message names the worker and the step. Its failure
+            is `BAD_DATA` if the job's minibatch from `train` is not finite.
     """
     if not math.isfinite(job.loss):
         what = f"loss {job.loss}"
@@ -59,16 +59,19 @@ def require_finite(
         return
     parameters = job.snapshot if parameters is None else parameters
     advice = "lower the learning rate" if step else "check the model, the loss and the data"
+    failure = Failure.DIVERGED
     inputs, targets = ([], []) if train is None else _non_finite_data(job, train)
     if targets or not all(values.eq(-math.inf).all() for values in inputs):
         advice = "its minibatch contains NaN or infinity, so check the training data"
+        failure = Failure.BAD_DATA
     elif math.isnan(job.loss) and _is_finite(job.vector) and are_finite(parameters):
         return
     elif inputs:
         advice = f"its inputs contain -inf; if that is a mask, {advice}"
     raise Diverged(
-        f"{Failure.DIVERGED}: worker {rank} had {what} at gradient {step}, "
-        f"{seconds:.6g} s into the run; {advice}"
+        f"{failure}: worker {rank} had {what} at gradient {step}, "
+        f"{seconds:.6g} s into the run; {advice}",
+        failure=failure,
     )
 
 

@@ -36,14 +36,15 @@ class Failure(StrEnum):
     CUT_SHORT = "training raised"
     """An exception left `simulate`, which saved the partial run."""
     EXCEPTION = "exception"
+    BAD_DATA = "non-finite data"
     OTHER = "other"
     """A result such as a simulated crash or a deadlock."""
     NONE = "none"
 
     @property
     def is_exception(self) -> bool:
-        """Whether the user's code or the machine is the cause, so that a rerun may succeed."""
-        return self in (Failure.CUT_SHORT, Failure.EXCEPTION)
+        """Whether the user's code, data or machine is the cause, so that a rerun may succeed."""
+        return self in (Failure.CUT_SHORT, Failure.EXCEPTION, Failure.BAD_DATA)
 
 
 class RunError(Exception):
