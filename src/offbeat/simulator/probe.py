@@ -119,6 +119,9 @@ class _Beginning(Simulation):
     def _evaluate(self, *, final: bool = False) -> None:
         pass
 
+    def check_schedule(self) -> None:
+        """Accept any schedule, since saved work may have trained with it."""
+
     @outside_callers_modes()
     def measure(self) -> Probe:
         dtypes = {self.setup.model_dtype}

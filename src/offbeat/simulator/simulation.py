@@ -41,6 +41,7 @@ from ..training.determinism import deterministic_kernels, seeded
 from ..training.divergence import divergence_error, require_finite
 from ..training.evaluation import Evaluation
 from ..training.experiment_setup import ExperimentSetup, Progress
+from ..training.schedulers import check_schedule, ends_at_sample_budget, require_no_negative_rate
 from ..training.shard_settings import require_same_on_shards
 from ..training.shared_parameters import CommonParameters
 from ..util.callers import set_context_var
@@ -371,6 +372,7 @@ class Simulation(Executor):
     def begin(self) -> None:
         """Create the nodes and start their roles."""
         require_same_on_shards(self.setup)
+        self.check_schedule()
         cluster = self.experiment.cluster
         prebuilt_workers = () if self._on_demand else self.setup.workers
         for rank in [*prebuilt_workers, *self.setup.servers]:
@@ -383,6 +385,9 @@ class Simulation(Executor):
             self.scheduler.begin(node)
         self._evaluate()
         self.scheduler.drain()
+
+    def check_schedule(self) -> None:
+        check_schedule(self.experiment, self.setup.schedule)
 
     def step(self) -> bool:
         """Process the next event. Return False if none is left, or if the run ends at once."""
@@ -630,6 +635,8 @@ class Simulation(Executor):
             self._gpu_hint.update(self.experiment, fraction)
         self._record_gradient(rank, began, job.loss)
         task.node.catch_up(number)
+        if not ends_at_sample_budget(self.experiment):
+            require_no_negative_rate(self.setup.schedule, number * self.setup.batch_size)
         gradient = Gradient(self.setup.gradient_of(job), request.versions, job.loss)
         if self.costs is not None:
             self.costs.end_gradient(rank, gradient)

@@ -22,6 +22,7 @@ from ....runs.run import Run
 from ....system.interrupts import ignore_interrupts, on_first_interrupt, set_sigterm_callback
 from ....training.checkpoint import Checkpoint
 from ....training.experiment_setup import ExperimentSetup, Progress
+from ....training.schedulers import check_schedule
 from ....training.shard_settings import require_same_on_shards
 from ....training.worker_check import WorkerCode
 from ....util.errors import NotResumed, RunError, failure_of
@@ -66,6 +67,7 @@ class Coordinator:
         self._code = code or WorkerCode()
         self._code.begin(experiment)
         setup, min_workers = ExperimentSetup(experiment), min_workers_of(experiment.method)
+        check_schedule(experiment, setup.schedule)
         if resume is None:
             require_same_on_shards(setup)
         if directory is not None:
