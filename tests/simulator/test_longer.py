@@ -128,14 +128,16 @@ def test_more_epochs_with_adam_batch_norm_and_transforms(method):
     torch.testing.assert_close(load_run("run").state_dict, whole.state_dict, rtol=0, atol=0)
 
 
-def test_an_early_stop_is_final_until_the_budget_grows():
+def test_an_early_stop_is_final_until_the_budget_grows(capsys):
     def stop(row):
         if row.samples:
             raise StopIteration
 
     experiment = tiny(AsyncSGD())
     assert train(experiment, progress=stop).stop == "early"
+    assert "a callback had stopped" not in capsys.readouterr().err
     assert train(experiment).stop == "early"
+    assert "a callback had stopped the run in run" in capsys.readouterr().err
     longer = train(experiment, checkpoint=1000, samples=2000)
     assert is_same_run(longer, simulate(with_budget(experiment, samples=2000)))
 
@@ -151,6 +153,34 @@ def test_a_longer_run_that_raises_resumes_and_grows_again():
     assert is_same_run(load_run("run"), short)
     longer = train(experiment, checkpoint=1000, samples=1200)
     assert is_same_run(longer, simulate(with_budget(experiment, samples=1200)))
+
+
+def test_a_smaller_budget_loads_its_run():
+    experiment = tiny(AsyncSGD())
+    runs = {samples: train(experiment, 1000, samples=samples) for samples in (200, 300, 400)}
+    files = sorted(Path("run").rglob("*"))
+    for samples, run in runs.items():
+        assert is_same_run(train(experiment, 1000, samples=samples), run)
+    assert sorted(Path("run").rglob("*")) == files
+
+
+def linear_decay(optimizer):
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 20)
+
+
+@pytest.mark.parametrize(
+    ("budget", "limits"),
+    [(Budget(samples=320), {"samples": 800}), (Budget(seconds=0.1), {"seconds": 5.0})],
+)
+def test_a_negative_learning_rate_is_refused_and_the_saved_run_stays(budget, limits):
+    schedule = TorchSchedule(linear_decay, every="step")
+    experiment = tiny(AsyncSGD(), budget=budget, schedule=schedule)
+    short = train(experiment, 1000)
+    for call in train, lambda *_, **limits: simulate(with_budget(experiment, **limits)):
+        with pytest.raises(ValueError, match="LambdaLR makes the learning rate negative"):
+            call(experiment, 1000, **limits)
+    assert is_same_run(load_run("run"), short)
+    assert is_same_run(train(experiment, 1000), short)
 
 
 @pytest.mark.parametrize("loss", ["deleted", "damaged", "replaced"])
@@ -223,5 +253,6 @@ def test_the_command_trains_for_longer(options, capsys):
     assert main([*start, "--budget.samples", "1280", "--out", "whole"]) == 0
     assert is_same_run(load_run("run"), load_run("whole"))
     assert load_run("run/earlier/1").metrics[-1].samples == 640
-    assert main([*resume, "--budget.samples", "1280"]) == 0
-    assert "already ended" in capsys.readouterr().err
+    for samples in "1280", "640":
+        assert main([*resume, "--budget.samples", samples]) == 0
+        assert "already ended" in capsys.readouterr().err

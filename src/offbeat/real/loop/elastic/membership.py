@@ -122,7 +122,7 @@ class ElasticMembership(Membership):
                 member.enter()
             if record is not None and member.rank_host.host.records.incarnation == 0:
                 # Rank 0 has moved an earlier job's files, unless this machine has its own folder.
-                keep_earlier(record, sorted(files_of(record, trainer.rank)))
+                keep_earlier(record, sorted(files_of(record, trainer.rank)), copy=False)
             trainer.cleanup.push(cleanup.pop_all())
         return member.rank_host
 

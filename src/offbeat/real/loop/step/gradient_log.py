@@ -72,7 +72,7 @@ class GradientLog:
 
 def keep_earlier_record(folder: Path) -> None:
     """Move the record of an earlier job to `earlier/N`, before any rank writes to the folder."""
-    keep_earlier(folder, [folder / START_FILE, *node_files(folder)])
+    keep_earlier(folder, [folder / START_FILE, *node_files(folder)], copy=False)  # They are large.
 
 
 def keep_earlier_records(job: Rank, folder: Path) -> None:
