@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat.methods import AllReduceSGD, AsyncSGD
-from offbeat.problems import IID, Supervised, shard
+from offbeat.problems import IID, Split, Supervised, shard
 from offbeat.python_state import baseline
 
 from .gains import GAINS, Attribute, History, InPlace
@@ -119,6 +119,15 @@ def test_checkpoints_and_saved_runs_have_the_state(gain, tmp_path):
     loaded = train(problem, directory=tmp_path, resume=True, **options)
     with torch.no_grad():
         assert torch.equal(loaded.model()(X), expected.model()(X))
+
+
+def test_estimating_batch_norm_after_a_resumption_keeps_the_state_of_the_loss(tmp_path):
+    def factory():
+        return make_model(partial(nn.BatchNorm1d, 1))
+
+    problem = replace(problem_of(factory, Loss(Attribute)), train=Split(X, Y))
+    resumed = interrupted_and_resumed(problem, tmp_path)
+    assert torch.equal(resumed.vector, train(problem).vector)
 
 
 def test_analyze_uses_the_state_of_the_model_and_the_loss(tmp_path):
