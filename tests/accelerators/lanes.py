@@ -363,6 +363,26 @@ def test_a_resumed_run_equals_the_uninterrupted_one(tmp_path):
     assert offbeat.load_run(tmp_path).reasons == longer.reasons
 
 
+class Weighted(nn.Module):
+    def forward(self, outputs, targets):
+        return self.weight * F.cross_entropy(outputs, targets)
+
+
+def test_a_value_that_a_checkpoint_restores_takes_effect(tmp_path):
+    def trained(gradients, **settings):
+        def anneal(row):
+            loss.weight = loss.weight if row.samples else 0.5
+
+        loss = Weighted()
+        loss.weight = 1.0
+        problem = replace(case(dropout), loss_function=loss)
+        return simulate(problem, gradients=gradients, progress=anneal, **settings)
+
+    saving = {"directory": tmp_path, "checkpoint": 1000, "resume": True}
+    trained(24, **saving)
+    assert_same(trained(40, **saving), trained(40, evaluator="serial"))
+
+
 def test_a_live_simulation_computes_nothing_ahead(counts):
     live = offbeat.LiveSimulation(
         methods.AsyncSGD(), case(dropout), budget=Budget(samples=96), evaluate_every=48, **SETTINGS
