@@ -20,6 +20,7 @@ from . import calls, models
 from .calls import Rebuildable, arguments, callers_state, simulate
 from .changes import Change, traced_at_once
 from .comparisons import assert_close, assert_close_runs, assert_same, epsilon
+from .continuing import continued, mishap
 from .traits import OPTIMIZERS, SCHEDULES, STEP_LR, TRAITS
 
 
@@ -350,6 +351,8 @@ ALL = (
     plain,
     live,
     resumed,
+    continued,
+    mishap,
     swept,
     observed,
     batch_sizes,

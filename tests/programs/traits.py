@@ -200,6 +200,8 @@ TRAITS = {
     "track": ["none", *TRACKS],
     "seed": [0, 1, 2],
     "credential": [None, None, "wandb_api_key", "HUB_TOKEN", "dbPassword"],  # In its `args`.
+    "callback": [None, "annealing", "meter", "stopping"],  # These two are for `continuing.py`.
+    "mishap": [None, "kill", "training_mode", "closure", "negative_rate", "bad_batch"],
     "caller": ["generators", "no_grad", "inference_mode", "autocast", "float64", "threads"],
 }
 FAST_TRAITS = {
