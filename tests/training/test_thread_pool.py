@@ -1,4 +1,5 @@
 import random
+import threading
 from dataclasses import dataclass
 from functools import partial
 
@@ -53,12 +54,19 @@ def own_generator():
 
 @pytest.mark.timeout(60)
 def test_a_closed_pool_settles_although_it_cancelled_jobs():
-    make = partial(Around, nn.Identity)
+    make, is_cancelled = partial(Around, nn.Identity), threading.Event()
+
+    def loss(outputs, targets):
+        if len(targets) == 2:  # The second job holds the only thread.
+            is_cancelled.wait()
+        return F.cross_entropy(outputs, targets)
+
     start = nn.utils.parameters_to_vector(make().parameters()).detach()
-    pool = PoolEvaluator(make, F.cross_entropy, TRAIN, 1)
-    jobs = [PendingGradient(start, torch.arange(128), seed) for seed in range(200)]
+    pool = PoolEvaluator(make, loss, TRAIN, 1)
+    jobs = [PendingGradient(start, torch.arange(size), 0) for size in (1, 2, 3)]
     for job in jobs:
         pool.ask(job)
+    pool._pending[jobs[-1]].add_done_callback(lambda _: is_cancelled.set())
     pool.close()
     pool.settle()
     assert jobs[-1].vector is None
