@@ -189,8 +189,7 @@ class GraphEvaluator(Evaluator):
     def _key(self) -> object:
         """Return what graphs depend on, besides their inputs and the values that proofs read."""
         setup = self._setup
-        kernels = setup.initial.dtype, setup.uses_math_attention
-        return setup.layout, kernels, self._loss_copies, self._wanted_lanes()
+        return setup.layout, setup.initial.dtype, self._loss_copies, self._wanted_lanes()
 
     def _kept_lanes(self, inputs: Inputs) -> Lanes | None:
         """Return the lanes of an earlier run, if their graphs compute the same function."""
