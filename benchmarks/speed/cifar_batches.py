@@ -121,7 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     baseline, target = ("DataLoader", 0.1) if is_on_cpu else (ON_GPU, 1.3)
     part.compare(f"relative to {baseline}", part.median(STOCK) / part.median(baseline), target)
     figures.show([part])
-    options.write(part.as_json(), asked.out)
+    options.write({part.name: part.as_json()}, asked.out)
 
 
 if __name__ == "__main__":

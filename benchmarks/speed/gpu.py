@@ -57,7 +57,9 @@ def tuned_loop(work: Workload, method: str, train: Data, test: Data) -> float:
     return statistics.fmean(gpu_loop.train(best, method, train, test, seed, 1) for seed in SEEDS)
 
 
-def with_offbeat(work: Workload, method: str, train: Data, test: Data, device: str) -> list[float]:
+def with_offbeat(
+    work: Workload, method: str, train: Data, test: Data, device: str, *, evaluator: str
+) -> list[float]:
     problem = offbeat.problems.Supervised(
         model_factory=work.model,
         train=TensorDataset(*train),
@@ -71,6 +73,7 @@ def with_offbeat(work: Workload, method: str, train: Data, test: Data, device: s
         "budget": offbeat.Budget(epochs=work.epochs),
         "optimizer": partial(work.optimizer, lr=work.rate),
         "device": device,
+        "evaluator": evaluator,
     }
     if method != "compare":
         return [offbeat.simulate(METHODS[method], problem, **settings).metrics[-1].accuracy]
@@ -79,10 +82,8 @@ def with_offbeat(work: Workload, method: str, train: Data, test: Data, device: s
     return [statistics.fmean(run.metrics[-1].accuracy for run in row.runs) for row in rows]
 
 
-SIDES = {"loop": with_loop, "offbeat": with_offbeat}
-
-
-def measure(job: str, device: str, rounds: int, *, quick: bool) -> figures.Part:
+def measure(job: str, device: str, evaluator: str, rounds: int, *, quick: bool) -> figures.Part:
+    sides = {"loop": with_loop, "offbeat": partial(with_offbeat, evaluator=evaluator)}
     name, method = job.split("-")
     work = WORKLOADS[name]
     if method == "compare":
@@ -90,15 +91,15 @@ def measure(job: str, device: str, rounds: int, *, quick: bool) -> figures.Part:
     few = work.data(16 * work.batch_size, 1), work.data(64, 2)
     data = few if quick else (work.data(work.train_size, 1), work.data(work.test_size, 2))
     part = figures.Part(name=job, title=job)
-    for side in SIDES.values():
+    for side in sides.values():
         side(work._replace(epochs=1), method.replace("compare", "async"), *few, device)
-    for side in [*SIDES] * rounds:
+    for side in [*sides] * rounds:
         if device != "cpu":
             torch.cuda.synchronize()
             torch.cuda.empty_cache()
             torch.cuda.reset_peak_memory_stats()
         began = time.perf_counter()
-        accuracies = SIDES[side](work, method, *data, device)
+        accuracies = sides[side](work, method, *data, device)
         part.add(f"{side}, s", time.perf_counter() - began)
         if device != "cpu":
             part.add(f"{side}, reserved MB", torch.cuda.max_memory_reserved() / 1e6)
@@ -113,11 +114,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = options.parser(__doc__)
     parser.add_argument("--jobs", nargs="+", choices=TARGETS, default=list(TARGETS))
     parser.add_argument("--device", default="cuda")
+    parser.add_argument("--evaluator", choices=["auto", "serial", "graph"], default="auto")
     parser.add_argument("--rounds", type=options.rounds, default=1)
     asked = parser.parse_args(arguments)
     parts: list[figures.Part] = []
     for job in asked.jobs:
-        parts.append(measure(job, asked.device, asked.rounds, quick=asked.quick))
+        parts.append(measure(job, asked.device, asked.evaluator, asked.rounds, quick=asked.quick))
         figures.show(parts[-1:])
     options.write({part.name: part.as_json() for part in parts}, asked.out)
 

@@ -69,6 +69,18 @@ def test_benchmark_imports_and_is_listed_in_the_readme(name: str):
     assert f"`{name.removesuffix('.__main__')}`" in (FOLDER / "README.md").read_text()
 
 
+@pytest.mark.parametrize(
+    ("name", "arguments", "part"),
+    [
+        ("speed.gpu", ["--device", "cpu", "--jobs", "mlp-async"], "mlp-async"),
+        ("speed.cifar_batches", ["--rounds", "1"], "batches"),
+    ],
+)
+def test_the_benchmarks_for_gpus_also_run_on_the_cpu(name, arguments, part, tmp_path):
+    [ratio] = figures_of(name, [*arguments, "--quick"], tmp_path)[part]["ratios"]
+    assert 0 < ratio["value"] < math.inf
+
+
 MEASURED = {
     "steps": ["a step alone", "DDP", "AllReduceSGD"],
     "mean": ["gloo all_reduce", "node.all_reduce"],
