@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
-from contextlib import closing, suppress
+from collections.abc import Generator, Sequence
+from contextlib import closing, contextmanager, suppress
 
 import torch
 
@@ -42,7 +42,28 @@ def require_independent_runs(experiments: Sequence[Experiment]) -> None:
 def _shared_state(experiment: Experiment) -> str | None:
     """Name the state by which one gradient changes the next, if there is any."""
     problem = experiment.problem
+    with _leaving_no_trace(experiment):
+        if prove_problem(problem, Models(problem, experiment.seed, torch.device("cpu"))).holds:
+            return None
     problem.data()  # Only the first call may draw from the user's generators.
+    with (
+        _leaving_no_trace(experiment),
+        closing(ExperimentSetup(experiment, examine=False)) as setup,
+    ):
+        if are_close(_gradient(setup), _gradient(setup), tolerance=0.0):
+            return None
+        if setup.shared_variables:
+            return join_names(setup.shared_variables)
+        # The cause may be a large value, such as a mean teacher, or an unseeded generator.
+        code = code_of_gradient(problem, setup.module, setup.initial.device)
+        before = Digester().digest(code, files=False)
+        _gradient(setup)
+        has_changed = Digester().digest(code, files=False) != before
+        return "a global variable or a closure" if has_changed else None
+
+
+@contextmanager
+def _leaving_no_trace(experiment: Experiment) -> Generator[None]:
     with (
         keeping_variables(experiment),
         keeping_generators(experiment),
@@ -50,21 +71,7 @@ def _shared_state(experiment: Experiment) -> str | None:
         torch.compiler.set_stance("force_eager"),
         using_threads(1),
     ):
-        models = Models(problem, experiment.seed, torch.device("cpu"), threads=1, fuse=False)
-        if prove_problem(problem, models).holds:
-            return None
-        del models
-        with closing(ExperimentSetup(experiment, examine=False)) as setup:
-            if are_close(_gradient(setup), _gradient(setup), tolerance=0.0):
-                return None
-            if setup.shared_variables:
-                return join_names(setup.shared_variables)
-            # The cause may be a large value, such as a mean teacher, or an unseeded generator.
-            code = code_of_gradient(problem, setup.module, setup.initial.device)
-            before = Digester().digest(code, files=False)
-            _gradient(setup)
-            has_changed = Digester().digest(code, files=False) != before
-            return "a global variable or a closure" if has_changed else None
+        yield
 
 
 def _gradient(setup: ExperimentSetup) -> Sketch:
