@@ -101,14 +101,14 @@ def test_a_sweep_has_one_probe_for_its_numbers_and_repeats_it_without_them(monke
         sweep(0.3)
 
 
-def test_a_divergence_is_not_reused_once_its_cause_is_gone(monkeypatch):
+def test_a_failure_is_not_reused_once_its_cause_is_gone(monkeypatch):
     monkeypatch.setenv("SHIFT", "nan")
     broken = experiment(train=Shifted(), test=Split(X, Y))
     [row] = offbeat.run_sweep(broken, over={"seed": [0]}, directory="out")
-    assert "diverged" in row.error
+    assert "non-finite data" in row.error
     monkeypatch.setenv("SHIFT", "0")
-    with pytest.raises(ValueError, match="from before"):
-        offbeat.run_sweep(broken, over={"seed": [0]}, directory="out")
+    [row] = offbeat.run_sweep(broken, over={"seed": [0]}, directory="out")
+    assert row.error is None
 
 
 @pytest.mark.parametrize(
