@@ -5,7 +5,8 @@ from dataclasses import dataclass
 import pytest
 
 from offbeat import Method
-from offbeat.schedule import Steps
+from offbeat.methods import FedAvg
+from offbeat.schedule import Cosine, Steps
 from offbeat.testing import Quadratic, check_method, simulated, small_experiment
 
 
@@ -26,6 +27,21 @@ def test_it_is_that_of_the_step_with_the_latest_gradient(is_synchronous):
     schedule = Steps(milestones=(2 * Quadratic().batch_size,))
     simulated(small_experiment(Reader(), workers=1, steps=3, lr=0.1, schedule=schedule))
     assert rates == pytest.approx([0.1, 0.05, 0.1, 0.05, 0.01, 0.005])
+
+
+def test_a_local_step_of_fedavg_reads_the_rate_that_it_applies():
+    before, after = [], []
+
+    @dataclass(frozen=True, kw_only=True)
+    class Reader(FedAvg):
+        def local_step(self, node, gradient):
+            before.append(node.optimizer.lr)
+            node.apply(gradient)
+            after.append(node.optimizer.lr)
+
+    simulated(small_experiment(Reader(), workers=4, steps=10, schedule=Cosine()))
+    assert before == after
+    assert len(set(after)) == 10
 
 
 @pytest.mark.parametrize("divide", [lambda x, lr: x / lr, lambda x, lr: x * (1 / lr)])

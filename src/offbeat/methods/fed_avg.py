@@ -217,6 +217,7 @@ class FedAvg(ServerMethod):
         if Positions in node.states:
             # Replace the runtime's count of all workers' samples, which depends on their speeds.
             node.samples = node.state(Positions).samples.pop(0)
+            node.catch_up()
         self.local_step(node, gradient)
         client.remaining -= 1
         if not client.remaining:
