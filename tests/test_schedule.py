@@ -8,9 +8,10 @@ from hypothesis import strategies as st
 
 from offbeat.cluster import Cluster
 from offbeat.methods import ADPSGD, METHODS, SGD, AsyncLocalSGD, ElasticAveragingSGD
-from offbeat.schedule import Constant, Cosine, Polynomial, Schedule, Steps, XuSchedule
+from offbeat.schedule import Constant, Cosine, Polynomial, Steps, XuSchedule
 from offbeat.testing import Quadratic, simulated
 from tests.support.experiments import small_experiment
+from tests.support.schedules import recording_schedule
 
 
 @pytest.mark.parametrize("samples", [0, 1, 10**9])
@@ -91,22 +92,11 @@ def test_steps_schedule_multiplies_its_factor_by_gamma_at_each_milestone():
     assert [schedule.factor(s) for s in (0, 9, 10, 19, 20, 99)] == [1, 1, 0.5, 0.5, 0.25, 0.25]
 
 
-class Recording(Schedule):
-    """A schedule that records the sample counts it is called with."""
-
-    def __init__(self):
-        self.asked = []
-
-    def factor(self, samples):
-        self.asked.append(samples)
-        return 1.0
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
-def test_every_method_advances_the_schedule_by_the_samples_of_all_workers(name):
+def test_every_method_advances_the_schedule_by_the_samples_of_all_workers(name, monkeypatch):
     # The position counts applied samples, whether gradients are applied singly or averaged.
-    schedule = Recording()
+    schedule = recording_schedule(monkeypatch)
     method = METHODS[name]()
     simulated(small_experiment(method, workers=4, steps=10, schedule=schedule))
     batch = Quadratic().batch_size
@@ -124,13 +114,15 @@ def test_every_method_advances_the_schedule_by_the_samples_of_all_workers(name):
         low, high = low - 9 * batch, high - 2 * batch
     if name == "MaleniaSGD":  # A step also follows up to four dropped gradients.
         low -= 8 * batch
-    assert low <= max(schedule.asked) <= high
+    # FedAvg replaces the position that the runtime asks for when a gradient arrives.
+    last = schedule.asked[-1] if isinstance(method, METHODS["FedAvg"]) else max(schedule.asked)
+    assert low <= last <= high
     assert {s % batch for s in schedule.asked} == {0}
 
 
 @pytest.mark.parametrize("method", [ADPSGD(), ElasticAveragingSGD(), AsyncLocalSGD()], ids=repr)
-def test_workers_of_unequal_speed_are_at_the_same_place_in_the_schedule(method):
-    schedule = Recording()
+def test_workers_of_unequal_speed_are_at_the_same_place_in_the_schedule(method, monkeypatch):
+    schedule = recording_schedule(monkeypatch)
     cluster = Cluster(workers=2, slow={1: 4.0})
     run = simulated(
         small_experiment(method, workers=2, steps=100, schedule=schedule, cluster=cluster)

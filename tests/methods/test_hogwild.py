@@ -21,7 +21,7 @@ from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.methods import SGD, Hogwild
 from offbeat.problems import Digits
 from offbeat.real.transport.wire.addresses import local_address
-from offbeat.schedule import Constant, Cosine
+from offbeat.schedule import Cosine
 from offbeat.simulator.simulation import Simulation
 from offbeat.system.forks import import_timeout, worker_context
 from offbeat.testing import Quadratic, simulated, small_experiment
@@ -31,6 +31,7 @@ from offbeat.training.gradient_backends import SerialEvaluator
 from offbeat.training.replay import replay_run
 from offbeat.training.shared_parameters import CommonParameters, MappedParameters
 from tests.support.runtime import Host, run_processes
+from tests.support.schedules import recording_schedule
 
 UNEVEN = Cluster(workers=4, compute=Lognormal(sigma=0.5), slow={1: 3.0})
 LR, MOMENTUM = 0.05, 0.9
@@ -44,17 +45,6 @@ class Resting(Hogwild):
     async def step(self, node):
         await super().step(node)
         await node.sleep(0.02)
-
-
-class Recording(Constant):
-    """Records the sample counts at which its factor is requested."""
-
-    def __init__(self) -> None:
-        object.__setattr__(self, "asked", [])
-
-    def factor(self, samples: int) -> float:
-        self.asked.append(samples)
-        return 1.0
 
 
 def digits(method, workers: int, *, samples=16_000, lr=LR, faults=()) -> Experiment:
@@ -142,8 +132,8 @@ def test_hogwild_is_sgd_with_gradients_from_the_version_at_request_time(method: 
     assert torch.equal(run.vector, versions[-1])
 
 
-def test_the_schedule_counts_the_samples_of_all_workers():
-    schedule = Recording()
+def test_the_schedule_counts_the_samples_of_all_workers(monkeypatch):
+    schedule = recording_schedule(monkeypatch)
     run = simulated(small_experiment(Hogwild(), cluster=UNEVEN, schedule=schedule))
     batch = Quadratic().batch_size
     # Use a set, because creating each worker's optimizer also requests a factor.
