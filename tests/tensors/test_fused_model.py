@@ -229,7 +229,9 @@ def test_every_backend_repeats_bitwise_and_agrees_with_plain_pytorch(seeds, monk
     backends = set()
     for seed in seeds:
         problem = random_problem(seed)
+        habits.STORED.clear()  # A note names the entries that change.
         run = habits.simulate(problem)
+        habits.STORED.clear()
         with monkeypatch.context() as patch:  # Unlike the first run, this one traces `vmap`.
             patch.setattr("offbeat.training.vmap.RECURRING", 1)
             patch.setattr("offbeat.training.vmap.TRACE_COST", 1)

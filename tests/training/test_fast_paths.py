@@ -42,10 +42,12 @@ def two_rates(experiment):
         ("late counter", dense),
     ],
 )
-def test_code_with_state_gets_no_fast_path_and_no_message(habit, body, capsys):
+def test_code_with_state_gets_no_fast_path_and_a_note_only_for_a_global(habit, body):
+    habits.STORED.clear()
     own = problem(habit, body)
     run = simulate(own)
-    assert (run.resolved["evaluator"], run.notes, capsys.readouterr().err) == ("serial", [], "")
+    assert run.resolved["evaluator"] == "serial"
+    assert ["changes STORED." in note for note in run.notes] == [True] * len(habits.STORED)
     assert group_experiments(two_rates(run.experiment)) == [[0], [1]]
     assert_agree(run, simulate(own, plain=True))
 

@@ -52,6 +52,15 @@ def meter():
     return problem_of(loss)
 
 
+def new_entry():
+    def loss(outputs, targets):
+        counts["steps"] = counts.get("steps", 0) + 1
+        return F.cross_entropy(outputs, targets) * (1 + counts["steps"] / 1e5)
+
+    counts = {}
+    return problem_of(loss)
+
+
 def mean_teacher():
     class Student(nn.Linear):
         def forward(self, inputs):
@@ -74,7 +83,13 @@ def unseeded_generator():
 
 @pytest.mark.parametrize(
     ("make", "name"),
-    [(wrapped, "criterion.steps"), (meter, "values"), (attribute, None), (generator, None)],
+    [
+        (wrapped, "criterion.steps"),
+        (meter, "values"),
+        (new_entry, "counts.steps"),
+        (attribute, None),
+        (generator, None),
+    ],
 )
 def test_a_note_names_the_variables_that_change(make, name):
     notes = [note for note in offbeat.simulate(SGD(), make(), **SMALL).notes if "share" in note]

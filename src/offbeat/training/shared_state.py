@@ -27,7 +27,7 @@ def changed_variables(code: Sequence[object]) -> Generator[list[str]]:
     names: list[str] = []
     before = checksums_of(code)
     yield names
-    names += [name for name, now in checksums_of(code).items() if before.get(name, now) != now]
+    names += [name for name, now in checksums_of(code).items() if before.get(name) != now]
 
 
 def shared_state_notes(names: Sequence[str]) -> list[str]:
