@@ -75,6 +75,19 @@ def test_the_best_model_is_kept_and_a_run_without_improvement_stops():
     assert best.epoch + 1 <= run.metrics[-1].epoch < best.epoch + 2
 
 
+def test_the_best_model_is_restored_when_the_script_runs_again(tmp_path):
+    models = []
+    for _ in range(2):
+        page = run_blocks()
+        page["settings"] |= {"budget": offbeat.Budget(epochs=20), "schedule": None}
+        page["settings"] |= {"directory": tmp_path, "resume": True}
+        page["cluster"] = offbeat.Cluster(workers=1)
+        exec(next(block for block in BLOCKS if "keep_best" in block), page)
+        models.append(parameters_to_vector(page["model"].parameters()))
+    assert torch.equal(*models)
+    assert not torch.equal(models[1], page["run"].vector)
+
+
 def test_a_tracked_vector_becomes_a_model_with_its_batch_norm_statistics(page):
     def make_model():
         return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
