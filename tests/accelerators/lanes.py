@@ -17,7 +17,7 @@ from torchvision import transforms
 import offbeat
 from offbeat import Budget, Cluster, Fault, methods
 from offbeat.problems import crop_and_flip
-from offbeat.simulator import backend_plan, graph_backend
+from offbeat.simulator import graph_backend
 from offbeat.training.graphs import lanes
 from tests.support.layers import (
     CLASSES,
@@ -58,7 +58,6 @@ def counts(monkeypatch):
     for name in counts:
         monkeypatch.setattr(lanes.Lane, name, counted(name, getattr(lanes.Lane, name)))
     monkeypatch.setattr(graph_backend, "GRADIENTS_PER_LANE", 1)
-    monkeypatch.setattr(backend_plan, "SELECTS_GRAPHS", True)
     yield counts
     assert counts["capture"] == counts["close"]
 
@@ -273,12 +272,6 @@ def hooked():
     model = dropout()
     model.register_forward_hook(lambda module, inputs, outputs: outputs * 2)
     return model
-
-
-def test_graphs_must_be_selected(monkeypatch):
-    monkeypatch.undo()
-    assert_serial_results(case(dropout), "serial", "draws random numbers")
-    assert_serial_results(case(dropout), evaluator="graph")
 
 
 def test_selecting_graphs_needs_no_proof():

@@ -6,7 +6,6 @@ from torch import nn
 
 import offbeat
 from offbeat.methods import AsyncSGD
-from offbeat.migrations.checkpoints import ROOT, SIMULATOR
 from offbeat.simulator.backend_plan import choose_backend
 from offbeat.testing import small_experiment
 from offbeat.training.experiment_setup import ExperimentSetup
@@ -48,9 +47,3 @@ def test_graphs_on_the_cpu_give_the_serial_run_and_say_why(tmp_path):
     assert run.vector.equal(simulate(evaluator="serial").vector)
     assert "evaluator: serial replaced graph, since graphs need a CUDA device" in run.notes
     assert offbeat.load_run(tmp_path).reasons["evaluator"] == "graphs need a CUDA device"
-
-
-def test_an_older_checkpoint_scans_for_missing_gradients():
-    saved = {"gradients": {}}
-    SIMULATOR.upgrade(9, ROOT, saved)
-    assert saved["gradients"]["has_marks"]

@@ -49,10 +49,14 @@ def _add_states_and_schedule(name: str, fields: Fields) -> None:
 
 
 def _add_device_state(name: str, fields: Fields) -> None:
-    """Up to version 9, an accelerator scanned every gradient, and no callback was saved."""
+    """Up to version 9, an accelerator scanned every gradient, and attention was not fused.
+
+    Nothing of the callbacks was saved either.
+    """
     if name == ROOT:
         fields["callbacks"] = None
         fields["gradients"]["has_marks"] = True
+        fields["gradients"]["math_attention"] = True
         fields["device_generator"] = None
 
 

@@ -18,8 +18,6 @@ from ..training.thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
 from ..training.vmap import SERIAL_UNDER_VMAP, has_sparse_gradients
 from ..util.torch_private import Convolution, has_gradient_hooks
 
-SELECTS_GRAPHS = False
-"""Whether `auto` selects graphs. They have run only on the tests' emulated device."""
 MIN_WORKERS = 4
 """The number of workers from which batching pays off."""
 MAX_BATCHED_BYTES = 2 << 30
@@ -64,14 +62,14 @@ def choose_backend(setup: ExperimentSetup) -> BackendPlan:
         return BackendPlan("serial", _SCALES_LOSS)
     if name != "auto":
         return BackendPlan(name, "it was selected")
-    obstacle = _graph_obstacle(setup) if SELECTS_GRAPHS else "graphs were not selected"
+    obstacle = _graph_obstacle(setup)
     if obstacle is None and setup.graph_proof.holds:
         return BackendPlan("graph", "the code keeps no state")
     if not setup.is_proved:
         failure = setup.proof_failure if obstacle else setup.graph_proof.failure
         return BackendPlan("serial", f"not proved stateless: {failure}")
     plan = _without_graphs(setup)
-    if plan.name == "serial" and SELECTS_GRAPHS and has_graphs(setup.initial.device):
+    if plan.name == "serial" and has_graphs(setup.initial.device):
         return BackendPlan("serial", obstacle or plan.reason)
     return plan
 

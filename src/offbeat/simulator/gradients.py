@@ -22,6 +22,7 @@ from ..system.cores import available_cores
 from ..tensors.missing import Marks
 from ..tensors.parameters import PiecewiseVector
 from ..tensors.vectors import LARGE, new_vector
+from ..training.attention import use_math_attention
 from ..training.experiment_setup import ExperimentSetup
 from ..training.gradient_backends import (
     BATCH_SIZES,
@@ -195,6 +196,7 @@ class Gradients:
         return {
             "backend": (self.plan.name, self._fell_back),
             "has_marks": self.marks.are_made,
+            "math_attention": self._setup.uses_math_attention,
             "draws": self._draws,
             "python_states": encode(states) if states else None,
             "queued": [(requests.get(job), snapshot) for job, snapshot in queued.items()],
@@ -209,6 +211,9 @@ class Gradients:
         """Continue from the result of `save`, whose requests must belong to this simulation."""
         self._load_backend(*saved["backend"])
         self.marks.are_made |= saved["has_marks"]
+        if saved["math_attention"]:
+            self._setup.uses_math_attention = True
+            use_math_attention(self._device)
         self._draws = saved["draws"]
         if saved["python_states"] is not None:
             self._setup.states.load(decode(saved["python_states"], device=self._device))

@@ -189,7 +189,8 @@ class GraphEvaluator(Evaluator):
     def _key(self) -> object:
         """Return what graphs depend on, besides their inputs and the values that proofs read."""
         setup = self._setup
-        return setup.layout, setup.initial.dtype, self._loss_copies, self._wanted_lanes()
+        kernels = setup.initial.dtype, setup.uses_math_attention
+        return setup.layout, kernels, self._loss_copies, self._wanted_lanes()
 
     def _kept_lanes(self, inputs: Inputs) -> Lanes | None:
         """Return the lanes of an earlier run, if their graphs compute the same function."""

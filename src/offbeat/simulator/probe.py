@@ -21,6 +21,7 @@ from ..experiments.identity.digest import crc
 from ..experiments.identity.other_machines import this_machine
 from ..experiments.identity.reachable import keeping_generators
 from ..problems.batch import leaves
+from ..training.attention import use_math_attention
 from ..util.errors import RunError
 from ..util.version import __version__
 from .isolation import outside_callers_modes
@@ -134,6 +135,7 @@ class _Beginning(Simulation):
         splits: list[float] = []
         # Seed the user's generators again: some checks of the setup draw only the first time.
         with keeping_generators(self.experiment, seed=0), self._apply_run_settings():
+            use_math_attention(self.setup.initial.device)  # Fused kernels draw other masks.
             try:
                 self._train()
                 # Only the outputs of its layers show whether a model uses autocast.

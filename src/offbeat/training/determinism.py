@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import deterministic
 
 from ..problems.seeding import GlobalRandomState
 from ..util.devices import AUTOCAST_DTYPES
+from .attention import deterministic_attention
 
 
 def seed_generators(seed: int, device: torch.device) -> None:
@@ -88,8 +88,7 @@ def deterministic_kernels(device: str) -> Generator[None]:
             stack.callback(torch.set_deterministic_debug_mode, mode)
             torch.set_deterministic_debug_mode(mode or "warn")
             if torch.is_deterministic_algorithms_warn_only_enabled():
-                # The backward pass of fused attention is deterministic only in strict mode.
-                stack.enter_context(sdpa_kernel(SDPBackend.MATH))
+                stack.enter_context(deterministic_attention(torch.device(device)))
             for module, flag in (
                 (torch.backends.cudnn, "benchmark"),
                 (deterministic, "fill_uninitialized_memory"),  # An extra pass over each buffer.

@@ -24,6 +24,7 @@ from ..runs.files import load_parameters
 from ..runs.run import Run
 from ..tensors.parameters import Values
 from ..util.notices import Note
+from .attention import use_math_attention
 from .determinism import deterministic_kernels, seeded
 from .experiment_setup import ExperimentSetup
 
@@ -65,6 +66,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             deterministic_kernels(experiment.device),
             seeded(experiment.seed, setup.initial.device),
         ):
+            use_math_attention(setup.initial.device)  # As real runs do.
             ranks = [*setup.workers, *setup.servers]
             replay.add_all(ranks, lambda rank: setup.node(rank, replay, setup.initial))
             replay.run()

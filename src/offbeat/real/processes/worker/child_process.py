@@ -37,6 +37,7 @@ from ....python_state.workers import PythonState
 from ....system.allocator import keep_freed_memory, release_freed_memory
 from ....system.forks import exit_immediately, preload
 from ....system.interrupts import leave_signals_to_parent
+from ....training.attention import use_math_attention
 from ....training.determinism import deterministic_kernels, seed_generators, seed_python_generators
 from ....training.divergence import require_finite
 from ....training.experiment_setup import ExperimentSetup
@@ -490,6 +491,7 @@ def _run_child(experiment: Experiment, assignment: Assignment, lifeline: Any) ->
         return
     try:
         with deterministic_kernels(child.experiment.device):
+            use_math_attention(torch.device(child.experiment.device))  # Replay relies on it.
             child.run()
     except (SystemExit, ConnectionError) as error:
         if isinstance(error, ConnectionError):
