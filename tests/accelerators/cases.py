@@ -91,7 +91,9 @@ def test_simulator_makes_one_upload_and_one_download_per_batch_of_gradients(eval
         return torch.tensor([stand_in.downloads.value, stand_in.uploads.value])
 
     assert_matches_cpu(methods.AllReduceSGD(), evaluator=evaluator)
-    assert (transfers(64) - transfers(32)).tolist() == [batches, batches]
+    # Any one run may also pay for set-up that runs share.
+    longer, shorter = (torch.minimum(transfers(steps), transfers(steps)) for steps in (64, 32))
+    assert (longer - shorter).tolist() == [batches, batches]
 
 
 class Count(torch.nn.Module):

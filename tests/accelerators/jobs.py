@@ -263,6 +263,7 @@ def work_per_step(method, first=torch.nn.PReLU, dtype=torch.float32, **options):
     with (
         offbeat.distribute(model, sgd, method=method, timeout=120, **options) as optimizer,
         mock.patch.object(Backends, "_start", autospec=True, side_effect=Backends._start) as start,
+        mock.patch("offbeat.real.loop.step.averaging.FIRST_CHECKED_STEPS", 1),  # Checksums wait.
     ):
         assert all(parameter.data_ptr() % 16 == 0 for parameter in model.parameters())
         for _ in range(3):

@@ -27,7 +27,7 @@ REQUIRED = {
 NOT_SETTINGS = {
     # Results and internal records, whose values offbeat supplies.
     *("Chart", "Column", "Comparison", "Deployment", "Description", "Entry", "Grids"),
-    *("LossEstimate", "Process", "Run", "Target", "Trial", "_Source"),
+    *("BackendPlan", "Conventions", "LossEstimate", "Process", "Run", "Target", "Trial", "_Source"),
     # The arguments of a function, which checks them.
     *("Execution", "Look", "SearchOptions"),
     # Abstract classes, whose subclasses are in the table.
