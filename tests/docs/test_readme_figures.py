@@ -55,6 +55,11 @@ def test_the_wait_with_default_options():
         assert f"{low} to {high} times as long" in page("README")
 
 
+def test_the_wait_on_a_gpu():
+    ratios = re.findall(r"SGD` \| [\d.]+ \| [\d.]+ \| ([\d.]+) ", page(PERFORMANCE))
+    assert f"{min(ratios)} to {max(ratios)} times as long" in page("README")
+
+
 def test_wall_time_on_two_cores():
     models = json.loads((BENCHMARKS / "own_models_tutorial.json").read_text()).values()
     ratios = [

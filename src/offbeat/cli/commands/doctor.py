@@ -85,7 +85,7 @@ def doctor(options: Sequence[str]) -> int:
     else:
         report("jobs", "untested, because they require Linux")
     if device.type != "cpu":
-        print("\noffbeat's own tests have never run on a GPU, so a report helps even if all is ok.")
+        print("\noffbeat has run on only one kind of GPU, so a report helps even if all is ok.")
     print("\nPaste this output into a bug report.")
     return int(not passes)
 
