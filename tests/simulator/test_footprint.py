@@ -1,5 +1,6 @@
 """Refusing simulations that cannot fit in memory."""
 
+import inspect
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -13,6 +14,7 @@ from offbeat.system import capacity
 from offbeat.testing import Quadratic, small_experiment
 from offbeat.topology import Complete, Ring
 from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.util.errors import RunError
 
 
 def test_a_simulation_that_cannot_fit_is_refused_before_any_node_is_built(monkeypatch):
@@ -73,6 +75,15 @@ def test_running_out_of_memory_later_keeps_the_results(exhaust, backend):
     assert (f"--evaluator serial, because the {backend}" in run.error) == (backend == "vmap")
     assert run.error.startswith("the simulation ran out of memory; reduce cluster.workers")
     assert run.metrics
+
+
+def test_running_out_of_memory_in_every_evaluation_leaves_no_role_open(monkeypatch):
+    simulation = Simulation(small_experiment(AsyncSGD()))
+    monkeypatch.setattr(simulation, "_evaluate", lambda **_: exhaust_cpu())
+    with pytest.raises(RunError, match="ran out of memory"):
+        simulation.run()
+    roles = [task.coroutine for tasks in simulation.scheduler.tasks.values() for task in tasks]
+    assert {inspect.getcoroutinestate(role) for role in roles} == {inspect.CORO_CLOSED}
 
 
 @pytest.mark.linux

@@ -470,11 +470,13 @@ class Simulation(Executor):
 
     def _conclude(self, error: str | None) -> Run:
         """Evaluate the final model, check it for divergence and return the run."""
-        if self.stop not in FINAL_STOPS:
-            self._evaluate(final=True)
+        try:
+            if self.stop not in FINAL_STOPS:
+                self._evaluate(final=True)
+        finally:
+            self.scheduler.close()
         if error is None and (error := divergence_error(self.metrics)) is not None:
             self.stop = "error"
-        self.scheduler.close()
         return self._result.run(self.stop, error)
 
     def failed_run(self, error: str) -> Run:
