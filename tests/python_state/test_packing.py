@@ -53,7 +53,8 @@ def test_another_instance_continues_from_stored_changes(make):
 def test_weights_are_not_copied():
     model = nn.Sequential(nn.Linear(9, 9), nn.Linear(9, 9).requires_grad_(False), nn.BatchNorm1d(9))
     model.register_buffer("quantized", torch.zeros(1 << 17, dtype=torch.uint8))
-    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+    activities = [torch.profiler.ProfilerActivity.CPU]
+    with torch.profiler.profile(activities=activities, acc_events=True) as profile:
         Baseline({"model": model}).undo()
     assert "aten::clone" not in {event.name for event in profile.events()}
 
