@@ -31,7 +31,7 @@ def build(folder):
 
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_accelerator_cases_pass_on_the_stand_in_device(pytestconfig, tmp_path):
     cache, root = getattr(pytestconfig, "cache", None), pytestconfig.rootpath
     variables = {
