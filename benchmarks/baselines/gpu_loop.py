@@ -1,11 +1,12 @@
 """A careful hand-written simulation on a GPU.
 
 Its data is on the GPU, it augments whole batches there, and it never waits between evaluations.
+The method `captured` is `async` with its gradient as one CUDA graph, as an expert would write it.
 """
 
 import heapq
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -13,23 +14,57 @@ from torch import Tensor, nn
 from benchmarks.common.gpu_workloads import Data, Workload, cross_entropy
 
 WORKERS, LOCAL_STEPS = 8, 4
-Step = Callable[[int, Tensor, Tensor], None]
-"""Takes the number of a gradient, from 1, and its minibatch."""
+Step = Callable[[int, Tensor], None]
+"""Takes the number of a gradient, from 1, and the rows of its minibatch."""
+Loss = Callable[[nn.Module, Tensor], Tensor]
+"""Takes a model and the rows of a minibatch."""
+Gradient = Callable[[list[Tensor], Tensor], Sequence[Tensor]]
+"""Takes the values of the parameters and the rows of a minibatch."""
 
 
-def asynchronous(nets: list[nn.Module], work: Workload) -> Step:
-    live = list(nets[0].parameters())
-    server = [parameter.detach().clone() for parameter in live]
+def eager_gradient(net: nn.Module, loss: Loss) -> Gradient:
+    live = list(net.parameters())
+
+    def gradient(values: list[Tensor], rows: Tensor) -> Sequence[Tensor]:
+        for parameter, value in zip(live, values, strict=True):
+            parameter.data = value
+        return torch.autograd.grad(loss(net, rows), live)
+
+    return gradient
+
+
+def captured_gradient(net: nn.Module, loss: Loss, example_rows: Tensor) -> Gradient:
+    live = list(net.parameters())
+    static_rows = example_rows.clone()
+    stream = torch.cuda.Stream()
+    stream.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(stream):
+        for _ in range(2):
+            torch.autograd.grad(loss(net, static_rows), live)
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph, stream=stream):
+        gradients = torch.autograd.grad(loss(net, static_rows), live)
+
+    @torch.no_grad()
+    def gradient(values: list[Tensor], rows: Tensor) -> Sequence[Tensor]:
+        torch._foreach_copy_(live, values)
+        static_rows.copy_(rows)
+        graph.replay()
+        return gradients
+
+    return gradient
+
+
+def asynchronous(net: nn.Module, work: Workload, gradient_at: Gradient) -> Step:
+    server = [parameter.detach().clone() for parameter in net.parameters()]
     stale = [[parameter.clone() for parameter in server] for _ in range(WORKERS)]
     optimizer = work.optimizer(server, work.rate)
     events = [(0.0, worker) for worker in range(WORKERS)]
 
-    def step(number: int, inputs: Tensor, targets: Tensor) -> None:
+    def step(number: int, rows: Tensor) -> None:
         now, worker = heapq.heappop(events)
         heapq.heappush(events, (now + random.lognormvariate(0, 0.25), worker))
-        for parameter, value in zip(live, stale[worker], strict=True):
-            parameter.data = value
-        gradients = torch.autograd.grad(cross_entropy(nets[0](inputs), targets), live)
+        gradients = gradient_at(stale[worker], rows)
         for parameter, gradient in zip(server, gradients, strict=True):
             parameter.grad = gradient
         optimizer.step()
@@ -38,11 +73,11 @@ def asynchronous(nets: list[nn.Module], work: Workload) -> Step:
     return step
 
 
-def all_reduce(nets: list[nn.Module], work: Workload) -> Step:
-    optimizer = work.optimizer(list(nets[0].parameters()), work.rate)
+def all_reduce(net: nn.Module, work: Workload, loss: Loss) -> Step:
+    optimizer = work.optimizer(list(net.parameters()), work.rate)
 
-    def step(number: int, inputs: Tensor, targets: Tensor) -> None:
-        (cross_entropy(nets[0](inputs), targets) / WORKERS).backward()
+    def step(number: int, rows: Tensor) -> None:
+        (loss(net, rows) / WORKERS).backward()
         if number % WORKERS == 0:
             optimizer.step()
             optimizer.zero_grad()
@@ -50,7 +85,7 @@ def all_reduce(nets: list[nn.Module], work: Workload) -> Step:
     return step
 
 
-def averaging(nets: list[nn.Module], work: Workload, *, on_ring: bool) -> Step:
+def averaging(nets: list[nn.Module], work: Workload, loss: Loss, *, on_ring: bool) -> Step:
     models = [list(net.parameters()) for net in nets]
     optimizers = [work.optimizer(parameters, work.rate) for parameters in models]
     period = WORKERS * (1 if on_ring else LOCAL_STEPS)
@@ -66,9 +101,9 @@ def averaging(nets: list[nn.Module], work: Workload, *, on_ring: bool) -> Step:
             parts = row.split([parameter.numel() for parameter in parameters])
             torch._foreach_copy_(parameters, list(map(Tensor.view_as, parts, parameters)))
 
-    def step(number: int, inputs: Tensor, targets: Tensor) -> None:
+    def step(number: int, rows: Tensor) -> None:
         worker = number % WORKERS
-        cross_entropy(nets[worker](inputs), targets).backward()
+        loss(nets[worker], rows).backward()
         optimizers[worker].step()
         optimizers[worker].zero_grad()
         if number % period == 0:
@@ -86,16 +121,25 @@ def train(work: Workload, method: str, data: Data, test: Data, seed: int, tests:
     nets = [work.model().to(x.device) for _ in range(WORKERS if has_own_models else 1)]
     for other in nets[1:]:
         other.load_state_dict(nets[0].state_dict())
-    if has_own_models:
-        step = averaging(nets, work, on_ring=method == "ring")
-    else:
-        step = (asynchronous if method == "async" else all_reduce)(nets, work)
     count = int(work.epochs * len(x)) // work.batch_size
     batches = torch.randint(len(x), (count, work.batch_size), device=x.device)
+
+    def loss(net: nn.Module, rows: Tensor) -> Tensor:
+        batch = x[rows], y[rows]
+        inputs, targets = work.augment(*batch) if work.augment else batch
+        return cross_entropy(net(inputs), targets)
+
+    if has_own_models:
+        step = averaging(nets, work, loss, on_ring=method == "ring")
+    elif method == "async":
+        step = asynchronous(nets[0], work, eager_gradient(nets[0], loss))
+    elif method == "captured":
+        step = asynchronous(nets[0], work, captured_gradient(nets[0], loss, batches[0]))
+    else:
+        step = all_reduce(nets[0], work, loss)
     accuracy = 0.0
     for number, rows in enumerate(batches, 1):
-        batch = x[rows], y[rows]
-        step(number, *(work.augment(*batch) if work.augment else batch))
+        step(number, rows)
         if number * tests // count > (number - 1) * tests // count:
             accuracy = accuracy_of(nets[0], test)
     return accuracy

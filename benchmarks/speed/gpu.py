@@ -25,15 +25,17 @@ from benchmarks.common.gpu_workloads import WORKLOADS, Data, Workload, cross_ent
 from offbeat.methods import DPSGD, AllReduceSGD, AsyncSGD, LocalSGD
 
 TARGETS = {
-    "mlp-async": 1.0,
-    "lenet-async": 0.5,
-    "lenet-local": 0.5,
-    "resnet20-async": 0.5,
-    "resnet20b32-ring": 0.5,
-    "resnet18-allreduce": 1.0,
-    "gpt-local": 1.0,
+    "mlp-async": 0.3,
+    "lenet-async": 0.3,
+    "lenet-local": 0.3,
+    "resnet20-async": 0.3,
+    "resnet20b32-ring": 0.3,
+    "resnet18-allreduce": 0.7,
+    "gpt-local": 0.7,
     "lenet-compare": 1.0,
 }
+CAPTURED_TARGETS = {"lenet-async": 1.0, "resnet20-async": 1.0}
+"""The jobs that are also compared with a loop whose gradient is one CUDA graph."""
 METHODS = {
     "allreduce": AllReduceSGD(),
     "async": AsyncSGD(),
@@ -48,6 +50,10 @@ def with_loop(work: Workload, method: str, train: Data, test: Data, device: str)
     if method != "compare":
         return [gpu_loop.train(work, method, train, test, seed=0, tests=10)]
     return [tuned_loop(work, each, train, test) for each in COMPARED]
+
+
+def with_captured_loop(work: Workload, _: str, train: Data, test: Data, device: str) -> list[float]:
+    return with_loop(work, "captured", train, test, device)
 
 
 def tuned_loop(work: Workload, method: str, train: Data, test: Data) -> float:
@@ -84,6 +90,8 @@ def with_offbeat(
 
 def measure(job: str, device: str, evaluator: str, rounds: int, *, quick: bool) -> figures.Part:
     sides = {"loop": with_loop, "offbeat": partial(with_offbeat, evaluator=evaluator)}
+    if job in CAPTURED_TARGETS and device.startswith("cuda"):
+        sides["captured loop"] = with_captured_loop
     name, method = job.split("-")
     work = WORKLOADS[name]
     if method == "compare":
@@ -107,6 +115,9 @@ def measure(job: str, device: str, evaluator: str, rounds: int, *, quick: bool) 
             part.add(f"{side}, accuracy", statistics.fmean(accuracies))
     ratio = part.median("offbeat, s") / part.median("loop, s")
     part.compare("time relative to the loop", ratio, TARGETS[job])
+    if "captured loop" in sides:
+        ratio = part.median("offbeat, s") / part.median("captured loop, s")
+        part.compare("time relative to the captured loop", ratio, CAPTURED_TARGETS[job])
     return part
 
 
