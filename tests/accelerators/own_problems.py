@@ -18,7 +18,7 @@ from offbeat.compare.tuning.tasks import FinalRun
 from offbeat.experiments.parsing.config_file import read_settings
 from offbeat.grid.tasks import Outcome
 from offbeat.problems import DataError, DatasetSplit, Split, Supervised, crop_and_flip, datasets
-from offbeat.simulator import backend_plan, default_device, graph_backend
+from offbeat.simulator import backend_plan, default_device, lane_cache
 from offbeat.simulator.backend_plan import choose_backend
 from offbeat.simulator.footprint import model_bytes
 from offbeat.tensors.flat_optimizer import ParameterOptimizer
@@ -227,7 +227,7 @@ def waits_per_gradient(method, evaluator, model=None, **fields):
     ],
 )
 def test_the_host_waits_once_per_gradient(method, fields, evaluator, monkeypatch):
-    monkeypatch.setattr(graph_backend, "MAX_LANES", 1)
+    monkeypatch.setattr(lane_cache, "MAX_LANES", 1)
     assert waits_per_gradient(method, evaluator, **fields) == 1
 
 

@@ -206,6 +206,9 @@ class Evaluator(ABC):
     def settle(self) -> None:
         """Prepare for the user's code to run, which may write to tensors that jobs read."""
 
+    def abandon(self) -> None:
+        """Stop, and leave each unanswered job with the snapshot and batch for a serial backend."""
+
     def release(self) -> None:
         """Free the memory of a large model until the next job."""
 

@@ -10,7 +10,7 @@ import signal
 import tempfile
 import threading
 import warnings
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -36,9 +36,14 @@ class BatchLoader:
 
     Prefetching uses processes because threads would share the global generators with dropout.
     `DataLoader` does not fit: the order in which workers need batches is not known in advance.
+
+    `on_batch` is called with each finished batch, for which the user's code may have run.
     """
 
-    def __init__(self, data: Data, device: str) -> None:
+    def __init__(
+        self, data: Data, device: str, on_batch: Callable[[Batch], None] = lambda batch: None
+    ) -> None:
+        self._on_batch = on_batch
         self._data = data
         self._device = device
         train = data.train
@@ -85,13 +90,17 @@ class BatchLoader:
 
     def augmented(self, batch: Batch, seed: int) -> Batch:
         """Apply the data's `augment`, if it has one, without changing any generator."""
-        if self._data.augment is None:
-            return batch
+        if self._data.augment is not None:
+            batch = self._augment(self._data.augment, batch, seed)
+        self._on_batch(batch)
+        return batch
+
+    def _augment(self, augment: Callable[..., Batch], batch: Batch, seed: int) -> Batch:
         device = torch.device(self._device)
         forked = nullcontext() if device.type == "cpu" else fork_generators(device)
         with forked, _augment_state(seed).active(advance=False):
             seed_generators(torch.initial_seed(), device)
-            augmented: object = self._data.augment(*batch)
+            augmented: object = augment(*batch)
         if not isinstance(augmented, tuple | list) or len(augmented) != 2:  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ValueError(
                 f"augment must return (inputs, targets), got {type(augmented).__name__}"

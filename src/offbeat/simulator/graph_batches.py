@@ -1,0 +1,63 @@
+"""Decide how much of making a minibatch is part of a graph."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from ..training.experiment_setup import ExperimentSetup
+from ..training.gradient_backends import PendingGradient
+from ..training.graphs.capture import NoGraph, warm_up
+from ..training.graphs.inputs import Inputs
+from ..training.proof import Proof, prove
+from ..util.devices import send
+
+
+class GraphBatches:
+    """Lets a graph gather and augment the samples if it can, and otherwise reads the batch."""
+
+    def __init__(self, setup: ExperimentSetup) -> None:
+        self._setup = setup
+        self._device = setup.initial.device
+        self.augment_proof: Proof | None = None
+        """The proof of `augment`, for as long as that is part of the graphs."""
+        self._has_begun = False
+        self._check_augment = setup.user_code.cached(self._forget_changed_augment)
+
+    def inputs_of(self, job: PendingGradient) -> Inputs:
+        data = self._setup.data
+        if not self._has_begun:
+            self._has_begun = True
+            self.augment_proof = self._proof_of_augment(job)
+        self._check_augment()
+        if data.augment is None or self.augment_proof is not None:
+            gather = data.train.gather(job.indices, job.seed)
+            if gather is not None:
+                return Inputs(gather.choice, gather.function, data.augment)
+        return Inputs(self._setup.loader.read(job.indices, job.seed))
+
+    def make(self, job: PendingGradient, inputs: Inputs) -> None:
+        """Give a job the batch that a graph would make, so that it can be computed eagerly."""
+        if inputs.gather is None:
+            job.batch = inputs.values
+        else:
+            batch = inputs.gather(send(inputs.values, self._device))
+            job.batch = self._setup.loader.augmented(batch, job.seed)
+
+    def _forget_changed_augment(self) -> None:
+        if self.augment_proof is not None and self.augment_proof.has_changed():
+            self.augment_proof = None
+
+    def _proof_of_augment(self, job: PendingGradient) -> Proof | None:
+        """Return the proof of `augment`, if it can be part of a graph."""
+        data = self._setup.data
+        gather = data.train.gather(job.indices, job.seed)
+        augment = data.augment
+        if augment is None or gather is None:
+            return None
+        proof = prove(None, augment, allows_autocast=True)
+        if proof.holds:
+            batch = gather.function(send(gather.choice, self._device))
+            with suppress(NoGraph):
+                warm_up(lambda: augment(*batch), self._device)
+                return proof
+        return None
