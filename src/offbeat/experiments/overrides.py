@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from torch import nn
@@ -46,7 +46,7 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         current = {f.name: getattr(part, f.name) for f in dataclasses.fields(part)}
         unknown = next((field for field in (*direct, *nested) if field not in current), None)
         if unknown is not None:
-            hint = full_name_hint(unknown, current)
+            hint = period_hint(unknown, current) or full_name_hint(unknown, current)
             raise ValueError(f"{type(part).__name__} has no setting {unknown!r}{hint}")
     elif isinstance(part, nn.Module):
         name, kind = next(iter(changes)), type(part).__name__
@@ -76,7 +76,16 @@ def full_name_hint(name: str, *experiments: Mapping[str, Any]) -> str:
     """
     known = (full for parts in experiments for full in setting_names(parts))
     matches = dict.fromkeys(full for full in known if full.endswith(f".{name}"))
+    # SlowMo averages after each period, whatever the local steps of its inner method.
+    matches = [full.replace("inner.local_steps", "period") for full in matches]
     return f"; did you mean {' or '.join(matches)}?" if matches else ""
+
+
+def period_hint(name: str, known: Collection[str]) -> str:
+    """Return advice if `name` is "local_steps" and the `known` settings are those of SlowMo."""
+    if name == "local_steps" and "inner" in known and "period" in known:
+        return "; use period for the steps between two averages, with inner=SGD()"
+    return ""
 
 
 def setting_names(parts: Mapping[str, Any]) -> Iterator[str]:

@@ -51,7 +51,8 @@ class SlowMo(ElasticMethod):
 
     Args:
         inner: Method for the inner steps. Must not use servers or take outer steps itself.
-        period: tau, the number of inner steps per outer step.
+        period: tau, the number of inner steps per outer step. With `inner=SGD()`, it corresponds to
+            the `local_steps` of `LocalSGD`.
         alpha: Slow learning rate.
         beta: Slow momentum factor.
         buffers: Whether to reset or keep the inner optimizer state at each outer step. The paper

@@ -27,6 +27,7 @@ from ...util.call_syntax import did_you_mean
 from ...util.fields import is_built_in
 from ...util.numeric import Unrounded, integer_fields, nearest_whole
 from ...util.signatures import takes_any_keyword, without_alias
+from ..overrides import period_hint
 from .classes import (
     FACTORY_BASES,
     REQUIRED,
@@ -379,7 +380,7 @@ def _type_error(value: Any, hint: Any, name: str) -> SettingError:
 def _unknown_setting(factory: Any, known: list[str], path: str) -> UnknownSettingError:
     owner, _, key = path.rpartition(".")
     listed = f"; its settings are {', '.join(known)}" if known else "; it takes no settings"
-    hint = did_you_mean(key, known, listed)
+    hint = period_hint(key, known) or did_you_mean(key, known, listed)
     if factory.__name__ == "Digits" and key in ("path", "target"):
         hint = "; for your own data, add --problem CSV or --problem ImageFolder"
     where = f"{owner}: " if owner else ""

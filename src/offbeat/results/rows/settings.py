@@ -19,7 +19,7 @@ from ...core.method import Method
 from ...experiments.config import experiment_of
 from ...experiments.description import config_name
 from ...experiments.experiment import Experiment
-from ...experiments.overrides import full_name_hint, replaced, setting_names
+from ...experiments.overrides import full_name_hint, period_hint, replaced, setting_names
 from ...grid.value_names import value_names
 from ...methods import SGD
 from ...problems import IID, Problem
@@ -114,8 +114,16 @@ def build_candidates(
     }
     for setting in varying[0].values:
         if not any(setting in candidate.values for candidate in by_key.values()):
-            raise ValueError(f"cannot vary {setting}; it is not a setting of {', '.join(methods)}")
+            hint = _period_hint(setting, methods.values())
+            raise ValueError(
+                f"cannot vary {setting}; it is not a setting of {', '.join(methods)}{hint}"
+            )
     return by_key
+
+
+def _period_hint(setting: str, methods: Iterable[Method]) -> str:
+    known = [name for method in methods for name in vars(method)]
+    return period_hint(setting.removeprefix("method."), known)
 
 
 def with_method_settings(
@@ -261,6 +269,7 @@ def search_spaces(
         if not applies_to:
             parts = (vars(each.experiment) | {"method": each.method} for each in entries.values())
             hint = full_name_hint(setting.removeprefix("schedule."), *parts)
+            hint = hint or _period_hint(setting, (each.method for each in entries.values()))
             raise ValueError(
                 f"cannot tune {setting}; name a setting that the method, optimizer or schedule "
                 f"has, or {BATCH_SIZE} without full_batch; give "
