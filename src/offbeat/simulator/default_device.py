@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 import warnings
 from collections.abc import Generator, Sequence
@@ -14,6 +15,7 @@ from ..experiments.conventions import Conventions
 from ..experiments.experiment import Experiment
 from ..experiments.identity.reachable import keeping_generators
 from ..problems.own import is_own_problem
+from ..system.platforms import is_linux
 from ..training.determinism import seeded
 from ..util.devices import using_threads
 from ..util.notices import for_caller, say_once
@@ -30,12 +32,17 @@ def visible_gpu() -> str | None:
     accelerator = torch.accelerator.current_accelerator()
     if accelerator is None:
         return None
-    if accelerator.type == "cuda" and not torch.version.hip:
-        with warnings.catch_warnings(action="ignore"):  # It warns if there is no driver.
-            count = torch.cuda.is_initialized() or count_gpus_with_nvml()
-    else:
-        count = torch.get_device_module(accelerator).device_count()
-    return accelerator.type if count > 0 else None
+    with warnings.catch_warnings(action="ignore"):  # Counting warns if there is no driver.
+        if accelerator.type == "cuda" and is_linux() and not torch.version.hip:
+            is_visible = torch.cuda.is_initialized() or _has_unused_gpu()
+        else:  # Only Linux forks, and only there does PyTorch find NVML.
+            is_visible = torch.get_device_module(accelerator).device_count() > 0
+    return accelerator.type if is_visible else None
+
+
+def _has_unused_gpu() -> bool:
+    is_slice = os.environ.get("CUDA_VISIBLE_DEVICES", "").startswith("MIG-")
+    return is_slice or count_gpus_with_nvml() > 0  # PyTorch counts no MIG slice with NVML.
 
 
 def with_default_device(

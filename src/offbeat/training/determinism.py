@@ -14,6 +14,7 @@ from torch.utils import deterministic
 
 from ..problems.seeding import GlobalRandomState
 from ..util.devices import AUTOCAST_DTYPES
+from .adaptive_pooling import use_deterministic_pooling
 from .attention import deterministic_attention
 
 
@@ -24,9 +25,14 @@ def seed_generators(seed: int, device: torch.device) -> None:
     of accelerator that is not in use.
     """
     torch.default_generator.manual_seed(seed)
-    if device.type != "cpu":
-        accelerator: Any = torch.get_device_module(device)
-        getattr(accelerator, "manual_seed_all", accelerator.manual_seed)(seed)
+    if device.type == "cpu":
+        return
+    accelerator: Any = torch.get_device_module(device)
+    generators = getattr(accelerator, "default_generators", ())
+    if generators and device.index is not None:
+        generators[device.index].manual_seed(seed)
+    else:
+        accelerator.manual_seed(seed)
 
 
 def seed_python_generators(seed: int) -> None:
@@ -44,10 +50,21 @@ def fork_generators(device: torch.device) -> AbstractContextManager[None]:
 
 @contextmanager
 def seeded(seed: int, device: torch.device) -> Generator[None]:
-    """Seed the global generators of torch, NumPy and `random` for the `with` block only."""
-    with fork_generators(device), GlobalRandomState(seed).active(advance=False):
-        seed_generators(seed, device)
+    """Seed the global generators of torch, NumPy and `random` for the `with` block only.
+
+    That includes all GPUs of this kind, since a factory may initialize its model on any of them.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(GlobalRandomState(seed).active(advance=False))
+        for each in _devices_like(device):
+            stack.enter_context(fork_generators(each))
+            seed_generators(seed, each)
         yield
+
+
+def _devices_like(device: torch.device) -> list[torch.device]:
+    count = 1 if device.type == "cpu" else torch.get_device_module(device).device_count()
+    return [device] if count == 1 else [torch.device(device.type, k) for k in range(count)]
 
 
 @contextmanager
@@ -89,6 +106,7 @@ def deterministic_kernels(device: str) -> Generator[None]:
             torch.set_deterministic_debug_mode(mode or "warn")
             if torch.is_deterministic_algorithms_warn_only_enabled():
                 stack.enter_context(deterministic_attention(torch.device(device)))
+            use_deterministic_pooling(torch.device(device))
             for module, flag in (
                 (torch.backends.cudnn, "benchmark"),
                 (deterministic, "fill_uninitialized_memory"),  # An extra pass over each buffer.
