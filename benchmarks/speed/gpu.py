@@ -4,7 +4,8 @@
 
 A job is MODEL-METHOD, such as resnet20-async, with eight workers. The loop tests ten times in a
 run. With `compare` as the method, both sides tune all-reduce and asynchronous SGD, and then train
-three seeds; the loop tries six rates on one seed.
+three seeds; the loop tries six rates on one seed. A run of `compare` has one epoch, and one of
+`longcompare` has six, which is enough for offbeat's cheaper search.
 
 Both sides get the same model, data and `augment`. Times are wall seconds of the call, after a short
 warm-up of both sides in the same process.
@@ -33,6 +34,7 @@ TARGETS = {
     "resnet18-allreduce": 0.7,
     "gpt-local": 0.7,
     "lenet-compare": 1.0,
+    "lenet-longcompare": 0.4,
 }
 CAPTURED_TARGETS = {"lenet-async": 1.0, "resnet20-async": 1.0}
 """The jobs that are also compared with a loop whose gradient is one CUDA graph."""
@@ -43,6 +45,7 @@ METHODS = {
     "ring": DPSGD(),
 }
 COMPARED, SEEDS = ("allreduce", "async"), range(3)
+COMPARISON_EPOCHS = {"compare": 1, "longcompare": 6}
 
 
 def with_loop(work: Workload, method: str, train: Data, test: Data, device: str) -> list[float]:
@@ -94,8 +97,9 @@ def measure(job: str, device: str, evaluator: str, rounds: int, *, quick: bool) 
         sides["captured loop"] = with_captured_loop
     name, method = job.split("-")
     work = WORKLOADS[name]
-    if method == "compare":
-        work = work._replace(epochs=work.epochs / 2)
+    if method in COMPARISON_EPOCHS:
+        work = work._replace(epochs=COMPARISON_EPOCHS[method])
+        method = "compare"
     few = work.data(16 * work.batch_size, 1), work.data(64, 2)
     data = few if quick else (work.data(work.train_size, 1), work.data(work.test_size, 2))
     part = figures.Part(name=job, title=job)

@@ -13,6 +13,7 @@ write: it indexes tensors, keeps a stale model for each worker, and orders the w
 - `compare-*` asks whether all-reduce or asynchronous SGD ends more accurate, each at its best
   learning rate, over three seeds. The loop tries six rates on one seed, and evaluates only at the
   end of a run. The accuracies show what each side's tuning found, and the trials what it cost.
+  `compare-long` has a budget from which offbeat selects its cheaper search.
 """
 
 from __future__ import annotations
@@ -71,6 +72,8 @@ class Job(NamedTuple):
     test_size: int
     epochs: int
     compares: bool
+    target: float | None = None
+    """The ratio of times to stay below."""
 
 
 JOBS = {
@@ -78,6 +81,7 @@ JOBS = {
     "run-cnn": Job(CNN, 60_000, 10_000, epochs=1, compares=False),
     "compare-mlp": Job(MLP, 12_000, 2_000, epochs=1, compares=True),
     "compare-cnn": Job(CNN, 3_000, 1_000, epochs=1, compares=True),
+    "compare-long": Job(MLP, 60_000, 10_000, epochs=5, compares=True, target=1.2),
 }
 
 
@@ -202,7 +206,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 part.add(f"{side}, {what}", value)
         for clock in ("wall time", "CPU time"):
             ours, theirs = (part.median(f"{side}, {clock}, s") for side in SIDES)
-            part.compare(f"{clock} relative to the loop", ours / theirs)
+            part.compare(f"{clock} relative to the loop", ours / theirs, JOBS[part.name].target)
         figures.show([part])
     options.write({part.name: part.as_json() for part in parts}, asked.out)
 
