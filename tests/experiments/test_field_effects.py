@@ -57,6 +57,7 @@ ANSWERS = {
     "track": (["lr"], N, N, Y, Y, N),
     "_evaluations": ("all", N, N, N, N, N),
     "_is_saved": (True, N, N, N, N, N),
+    "_has_latest_data": (True, N, N, N, N, N),
     "_ignores_gpu": (True, N, N, N, N, N),
 }
 

@@ -359,6 +359,24 @@ def test_a_balanced_dirichlet_has_equal_shards_and_keeps_its_skew(alpha, lowest,
     assert lowest <= torch.stack(largest_shares).mean() <= highest
 
 
+def distances_from_all_labels(labels, shards):
+    shares = labels.bincount() / len(labels)
+    counts = torch.stack([labels[part].bincount(minlength=len(shares)) for part in shards])
+    return (counts / counts.sum(1, keepdim=True) - shares).abs().sum(1) / 2
+
+
+def test_a_balanced_dirichlet_treats_all_ranks_alike_although_the_classes_are_unequal():
+    labels = torch.arange(4).repeat_interleave(torch.tensor([2000, 800, 300, 100]))
+
+    def distances(alpha, seed):
+        partition = Dirichlet(alpha=alpha, balanced=True)
+        return distances_from_all_labels(labels, shard(partition, labels, 16, seed))
+
+    assert distances(1e3, seed=0).max() < 0.04
+    by_rank = torch.stack([distances(2.0, seed) for seed in range(100)]).mean(0)
+    assert by_rank.max() < 1.3 * by_rank.min()
+
+
 def reshuffled(train, **settings):
     problem = replace(PROBLEMS["batch norm"], train=train, batch_size=3)
     experiment = small_experiment(SGD(), workers=4, problem=problem, partition=IID(reshuffle=True))

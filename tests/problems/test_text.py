@@ -49,7 +49,7 @@ def test_shuffling_keeps_paragraphs_whole_and_mixes_the_splits(tmp_path, separat
     text = "".join(paragraphs)
     assert len(shuffle_paragraphs(text)) == len(text)
     assert all(paragraph in shuffle_paragraphs(text) for paragraph in paragraphs)
-    early = sorted(set(text)).index("a")
+    early = sorted(set(text) - {"\r"}).index("a")
     for shuffle in (False, True):
         data = CharacterText(text=written(tmp_path, text), length=4, shuffle=shuffle).data()
         assert (early in data.test.inputs) == shuffle

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from ..migrations.text import earlier_encoding
 from ..problems import CSV, CharacterText
-from ..problems.tasks.user_data import DataVersion
+from ..problems.data_versions import DataVersion
 from ..textio.text import DataError, read_text
 from .budget_rule import saved_rule, varies_rule, with_rule
 from .config_diff import BACKWARD_SETTING, settings
@@ -33,6 +33,8 @@ class Conventions:
         device: the device of a call that names none.
         evaluates_frequently: whether even a costly model is evaluated 30 times.
         holds_out_evenly: whether each hold-out of a `Supervised` has evenly spaced samples.
+        predates_clean_data: whether no run has data version 6, including those yet to be added.
+        balances_in_turn: whether a balanced `Dirichlet` partition has `in_turn`.
     """
 
     source: object
@@ -43,6 +45,8 @@ class Conventions:
     device: str | None = None
     evaluates_frequently: bool = False
     holds_out_evenly: bool = False
+    predates_clean_data: bool = False
+    balances_in_turn: bool = False
 
     @classmethod
     def of(cls, config: Mapping[str, Any], source: object) -> Self:
@@ -55,6 +59,7 @@ class Conventions:
             counts=saved_rule(config),
             backward=flat.get(BACKWARD_SETTING),
             device=config.get("device"),
+            balances_in_turn=bool(flat.get("partition.in_turn")),
         )
 
     def apply(self, experiment: Experiment) -> Experiment:
@@ -85,14 +90,20 @@ class Conventions:
         return applied
 
     def apply_to_data(self, experiment: Experiment) -> Experiment:
-        """Apply only what decides the data, and accept input that new work would refuse.
-
-        The saved encoding applies if it gives the same text, so a call can omit it or spell it in
-        another way. The config of a problem that a function makes does not state the encoding.
-        """
+        """Apply only what decides the data, and accept input that new work would refuse."""
+        experiment = self._apply_encoding(experiment)  # The version depends on the decoded text.
         if self.data_version is not None:
             experiment = experiment.with_data_version(self.data_version)
-        experiment = self.apply_to_hold_out(experiment)._as_saved()
+        if self.balances_in_turn:
+            experiment = experiment.with_shards_in_turn()
+        return self.apply_to_hold_out(experiment)._as_saved()
+
+    def _apply_encoding(self, experiment: Experiment) -> Experiment:
+        """Apply the saved encoding if it gives the same text.
+
+        A call can thus omit it or spell it in another way. The config of a problem that a function
+        makes does not state the encoding.
+        """
         problem = experiment.problem
         if not isinstance(problem, CSV | CharacterText):
             return experiment
@@ -107,6 +118,8 @@ class Conventions:
 
     def apply_to_hold_out(self, experiment: Experiment) -> Experiment:
         """Apply only the kind of hold-out. A trial may have one although its row does not."""
+        if self.predates_clean_data:
+            experiment = experiment.without_clean_data()
         return experiment.with_even_hold_out() if self.holds_out_evenly else experiment
 
     def apply_device(self, experiment: Experiment) -> Experiment:

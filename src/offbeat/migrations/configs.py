@@ -16,6 +16,7 @@ _ALWAYS_SAVED = {
     *("method", "cluster", "optimizer", "budget", "schedule", "partition", "seed"),
     *("evaluate_every", "evaluate_on", "evaluator", "threads", "device", "inject"),
 }
+_DIRICHLET = "offbeat.problems.partition.Dirichlet"
 
 
 def is_saved(settings: Config) -> bool:
@@ -77,4 +78,15 @@ def _write_out_encoding(settings: Config) -> None:
         add_encoding(settings)
 
 
-CONFIG = Format(version=3, steps={2: _write_out_defaults, 3: _write_out_encoding})
+def _write_out_balancing(settings: Config) -> None:
+    """In release 0.21, a balanced `Dirichlet` partition filled its shards in turn."""
+    partition = settings.get("partition")
+    if isinstance(partition, dict) and partition.get("class_path") == _DIRICHLET:
+        arguments = partition.get("init_args")
+        if isinstance(arguments, dict) and arguments.get("balanced"):
+            arguments["in_turn"] = True
+
+
+CONFIG = Format(
+    version=4, steps={2: _write_out_defaults, 3: _write_out_encoding, 4: _write_out_balancing}
+)

@@ -28,6 +28,8 @@ MARGIN_RACE_KEY = "margin_race"
 """Marks a race of 0.19 or earlier. It began with six rates, and kept all near the leader."""
 EVEN_HOLD_OUT_KEY = "even_hold_out"
 """Marks a directory of 0.20 or earlier, in which a `Supervised` holds out evenly spaced samples."""
+EARLIER_DATA_KEY = "earlier_data"
+"""Marks a directory of 0.21 or earlier. It has no data version 6, and balances shards in turn."""
 _CONFIG_KEY = "config_format"
 _TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
 _STRIDED_STATISTICS = re.compile(r"0\.(\d|1[01])\.")
@@ -144,5 +146,10 @@ def _mark_hold_out(manifest: Manifest) -> None:
     manifest[EVEN_HOLD_OUT_KEY] = True
 
 
-GRID = Format(version=3, steps={2: _complete, 3: _mark_hold_out})
+def _mark_earlier_data(manifest: Manifest) -> None:
+    """Its experiment cannot say so, since trials and varied settings may have other data."""
+    manifest[EARLIER_DATA_KEY] = True
+
+
+GRID = Format(version=4, steps={2: _complete, 3: _mark_hold_out, 4: _mark_earlier_data})
 SCRIPT_COMPARISON = Format(version=3, steps={3: _hide_credentials})

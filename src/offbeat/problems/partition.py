@@ -11,9 +11,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from offbeat.problems.balancing import balanced_parts, parts_in_turn
 from offbeat.problems.holdout import are_class_indices
 from offbeat.util.arguments import require_at_least
-from offbeat.util.fields import OMIT_DEFAULT
+from offbeat.util.fields import DERIVED, OMIT_DEFAULT
 from offbeat.util.inherited_settings import InheritsSettings
 from offbeat.util.lazy_list import LazyList
 from offbeat.util.numeric import convert_numbers, refuse_text
@@ -76,8 +77,10 @@ class Dirichlet(Partition):
 
     Args:
         alpha: concentration, positive.
-        balanced: whether all workers get equally many samples. Each worker in turn then draws its
-            proportions of the classes, and fills its share from the classes that are left.
+        balanced: whether all workers get equally many samples. The proportions of all workers are
+            then scaled to the sizes of the shards and the classes.
+        in_turn: with `balanced`, fill the shards one after another, which skews the last workers
+            at any alpha. Earlier saved work sets it, to keep its shards.
 
     Raises:
         ValueError: if `alpha` is not positive and finite.
@@ -88,10 +91,12 @@ class Dirichlet(Partition):
 
     alpha: float = 0.5
     balanced: bool = field(default=False, metadata=OMIT_DEFAULT)
+    in_turn: bool = field(default=False, repr=False, metadata=OMIT_DEFAULT | DERIVED)
 
     def __post_init__(self) -> None:
         convert_numbers(self)
         refuse_text("balanced", self.balanced)
+        refuse_text("in_turn", self.in_turn)
         if not 0 < self.alpha < math.inf:
             raise ValueError(f"alpha is {self.alpha:g}; it must be positive and finite")
 
@@ -99,7 +104,9 @@ class Dirichlet(Partition):
         generator = _generator(seed)
         classes = _by_class(self, targets, generator)
         if self.balanced:
-            return _join_and_shuffle(self._equal_shares(classes, workers, generator), generator)
+            _, sizes = even_parts(torch.cat(classes), workers)
+            divide = parts_in_turn if self.in_turn else balanced_parts
+            return _join_and_shuffle(divide(classes, sizes, self.alpha, generator), generator)
         parts: list[list[Tensor]] = [[] for _ in range(workers)]
         for samples in classes:
             shares = generator.dirichlet(np.full(workers, self.alpha))
@@ -108,25 +115,6 @@ class Dirichlet(Partition):
             for part, piece in zip(parts, pieces, strict=True):
                 part.append(piece)
         return _join_and_shuffle(parts, generator)
-
-    def _equal_shares(
-        self, classes: list[Tensor], workers: int, generator: np.random.Generator
-    ) -> list[list[Tensor]]:
-        """Return each worker's piece of each class."""
-        left = np.array([len(samples) for samples in classes])
-        _, sizes = even_parts(torch.cat(classes), workers)
-        counts = np.zeros((workers, len(classes)), dtype=np.int64)
-        for taken, size in zip(counts, sizes, strict=True):
-            # The logarithms of Gamma(alpha) variates, which underflow themselves if alpha is small.
-            logits = np.log(generator.gamma(self.alpha + 1, size=len(classes)))
-            logits -= generator.exponential(size=len(classes)) / self.alpha
-            while taken.sum() < size:
-                shares = torch.from_numpy(np.where(left > 0, logits, -np.inf)).softmax(0).numpy()
-                drawn = np.minimum(generator.multinomial(size - taken.sum(), shares), left)
-                taken += drawn
-                left -= drawn
-        pieces = [samples.split(counts[:, k].tolist()) for k, samples in enumerate(classes)]
-        return [list(part) for part in zip(*pieces, strict=True)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -340,7 +328,7 @@ def _by_class(
         )
     order = torch.from_numpy(generator.permutation(len(targets)))
     _, classes = targets.unique(return_inverse=True)  # Renumbered from 0, without gaps.
-    return [order[classes[order] == c] for c in range(int(classes.max()) + 1)]
+    return list(order[classes[order].argsort(stable=True)].split(classes.bincount().tolist()))
 
 
 def _join_and_shuffle(parts: list[list[Tensor]], generator: np.random.Generator) -> list[Tensor]:

@@ -22,6 +22,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from offbeat.problems.classification import accuracy
+from offbeat.problems.data_versions import DataVersion
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.partition import group_numbers
 from offbeat.problems.problem import Accumulator, Data, DataError, Problem, Split, Summary
@@ -42,7 +43,7 @@ from offbeat.problems.tasks.table_sources import (
     open_table,
     wrap_dataframe,
 )
-from offbeat.problems.tasks.user_data import TEST_FRACTION, DataVersion, UserData
+from offbeat.problems.tasks.user_data import TEST_FRACTION, UserData
 from offbeat.textio.tables import Decimal, Table
 from offbeat.textio.text import check_encoding
 from offbeat.util.arguments import require_at_least

@@ -7,19 +7,15 @@ resumed run sees exactly the data that it started with.
 
 import copy
 from dataclasses import dataclass, field
-from typing import Literal, Self
+from typing import Self
 
+from offbeat.problems.data_versions import ALL_OF_TRAIN as ALL_OF_TRAIN
+from offbeat.problems.data_versions import LATEST_VERSION as LATEST_VERSION
+from offbeat.problems.data_versions import DataVersion as DataVersion
 from offbeat.problems.holdout import hold_out
 from offbeat.problems.samples import Samples
 from offbeat.util.fields import DERIVED, Default
 
-DataVersion = Literal[1, 2, 3, 4, 5]
-"""The rules for splitting and encoding. A saved model needs those that it was trained with."""
-ALL_OF_TRAIN: DataVersion = 4
-"""The version of the runs of a `Supervised` without `validation` that hold nothing out."""
-FAIR_HOLD_OUT: DataVersion = 5
-"""The version of the runs of a `Supervised` that hold out a shuffled fraction."""
-LATEST_VERSION: DataVersion = 5
 TEST_FRACTION = 0.2
 
 
@@ -31,6 +27,10 @@ class UserData:
     # The default is the last version that changed how the class reads its files.
     _version: DataVersion = field(default=2, repr=False)
     _is_saved: bool = field(default=False, repr=False, compare=False, metadata=DERIVED)
+
+    @property
+    def _data_version(self) -> DataVersion:
+        return self._version
 
     def _as_version(self, version: DataVersion) -> Self:
         """Return this problem, or a copy that follows the rules of an earlier `version`."""

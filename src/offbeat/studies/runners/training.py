@@ -19,7 +19,7 @@ from ...experiments.overrides import replaced
 from ...experiments.parsing.assignments import Assignment
 from ...grid.savable import require_savable
 from ...problems import Problem
-from ...problems.tasks.user_data import FAIR_HOLD_OUT, LATEST_VERSION
+from ...problems.data_versions import CLEAN_DATA, FAIR_HOLD_OUT, LATEST_VERSION
 from ...runs.curves import OFF_TARGET, UNUSED_WORK
 from ...runs.outcome import off_target_note, unused_work_note
 from ...runs.run import Run
@@ -114,8 +114,10 @@ class SimulationRunner(Runner):
     def build(self, settings: Settings) -> Experiment:
         """Build an experiment. The problem may be an object, and its batch size can be set."""
         experiment = self._build(settings)
-        is_earlier = int(settings.get("data_version") or LATEST_VERSION) < FAIR_HOLD_OUT
-        return experiment.with_even_hold_out() if is_earlier else experiment
+        version = int(settings.get("data_version") or LATEST_VERSION)
+        if version < CLEAN_DATA:
+            experiment = experiment.without_clean_data().with_shards_in_turn()
+        return experiment.with_even_hold_out() if version < FAIR_HOLD_OUT else experiment
 
     def _build(self, settings: Settings) -> Experiment:
         if isinstance(wrapped := settings.get("problem"), GivenProblem):
@@ -142,8 +144,8 @@ class SimulationRunner(Runner):
         # Parse with the actual batch size, which the budget must allow.
         rest[BATCH_SIZE_SETTING] = options.get(BATCH_SIZE_SETTING, problem.batch_size)
         experiment = self._with_problem(super().build(rest), problem, options)
-        version: Any = int(settings.get("data_version") or 0)
-        return experiment.with_data_version(version) if version else experiment
+        version: Any = int(settings.get("data_version") or LATEST_VERSION)
+        return experiment.with_data_version(version) if version < FAIR_HOLD_OUT else experiment
 
     def _with_problem(self, experiment: Experiment, problem: Any, options: Settings) -> Experiment:
         """Return the experiment with `problem` changed by `options`, cached for equal cells."""
