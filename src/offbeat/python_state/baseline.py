@@ -13,7 +13,6 @@ from types import MethodType, SimpleNamespace
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from ..tensors.batch_norm import is_batch_norm
@@ -29,6 +28,7 @@ from .places import (
     Entries,
     Place,
     Slots,
+    is_dense,
 )
 
 MODEL = "model"
@@ -66,6 +66,15 @@ class Baseline:
         self._places = self._containers | self._others
         self._hook_count = sum(map(len, self._hooks))
         self._note_contents()
+
+    def watch(self, places: Mapping[str, Place]) -> None:
+        """Add places that belong to no object, such as a `Binding`, by their paths."""
+        self._others |= places
+        self._places |= places
+        self.objects |= dict.fromkeys(places)
+
+    def place(self, path: str) -> Place:
+        return self._places[path]
 
     def _note_contents(self) -> None:
         self._lengths = list(map(len, self._views))
@@ -176,20 +185,22 @@ class Baseline:
         return [(f".{name}", value) for name, value in place.kept.items() if name not in _HOOKS]
 
     def _visit_module(self, path: str, module: nn.Module) -> list[tuple[str, Any]]:
-        is_in_model = path.partition(".")[0] == MODEL
         tensors = chain(module.named_parameters(recurse=False), module.named_buffers(recurse=False))
         for name, tensor in tensors:
             if id(tensor) not in self.paths:
                 self._name(f"{path}.{name}", tensor)
-                is_parameter = isinstance(tensor, nn.Parameter)
-                if not (is_batch_norm(module) or (is_in_model and is_parameter)):
-                    is_weight = is_in_model or is_parameter
-                    self._watch_tensor(f"{path}.{name}", tensor, is_weight=is_weight)
+                self._watch_member(f"{path}.{name}", tensor, module)
         hooks = [vars(module)[name] for name in _HOOKS if vars(module).get(name) is not None]
         self._hooks += hooks
         functions = [function for each in hooks for function in each.values()]
         children = [(f".{name}", child) for name, child in module.named_children()]
         return children + self._visit_attributes(path, module) + _items_of(functions, ".hooks")
+
+    def _watch_member(self, path: str, tensor: Tensor, module: nn.Module) -> None:
+        is_in_model = path.partition(".")[0] == MODEL
+        is_parameter = isinstance(tensor, nn.Parameter)
+        if not (is_batch_norm(module) or (is_in_model and is_parameter)):
+            self._watch_tensor(path, tensor, is_weight=is_in_model or is_parameter)
 
     def _watch_entries(self, path: str, entries: dict[Any, Any]) -> Entries:
         place = self._containers[path] = Entries(entries)
@@ -197,8 +208,7 @@ class Baseline:
         return place
 
     def _watch_tensor(self, path: str, tensor: Tensor, *, is_weight: bool) -> None:
-        is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
-        if not is_plain or tensor.requires_grad or tensor.is_inference() or tensor.is_meta:
+        if not is_dense(tensor) or tensor.requires_grad:
             return
         if tensor.is_quantized or tensor.nbytes > (SMALL_BYTES if is_weight else MAX_BYTES):
             self._uncopied[path] = tensor._version

@@ -5,14 +5,15 @@ from __future__ import annotations
 import pickle
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from operator import is_
-from types import MemberDescriptorType
+from types import CellType, MemberDescriptorType
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 ABSENT = ...
 """The value of an attribute or key that was deleted."""
@@ -28,6 +29,26 @@ class Place(Protocol):
     def put(self, key: Any, value: Any) -> None: ...
 
     def restore(self, key: Any) -> None: ...
+
+
+class Change(NamedTuple):
+    """One of the `changes` of a place. Unlike a `Baseline`, it keeps no other object alive."""
+
+    place: Place
+    key: Any
+    value: Any
+
+
+@contextmanager
+def undone(changes: Sequence[Change]) -> Generator[None]:
+    """Take changes back for the duration of the block."""
+    for place, key, _ in changes:
+        place.restore(key)
+    try:
+        yield
+    finally:
+        for place, key, value in changes:
+            place.put(key, value)
 
 
 class Entries:
@@ -77,6 +98,30 @@ class Slots(Entries):
             object.__delattr__(self._owner, key)
 
 
+class Binding(Entries):
+    """One variable, whose `holder` is a module's globals, a class or the cell of a closure."""
+
+    def __init__(self, holder: Any, name: str) -> None:
+        self._holder = holder
+        self._name = name
+        super().__init__(self._now())
+
+    def _now(self) -> dict[Any, Any]:
+        holder, name = self._holder, self._name
+        with suppress(KeyError, ValueError):  # It was deleted.
+            if isinstance(holder, CellType):
+                return {name: holder.cell_contents}
+            return {name: (vars(holder) if isinstance(holder, type) else holder)[name]}
+        return {}
+
+    def put(self, key: Any, value: Any) -> None:
+        holder = self._holder
+        if isinstance(holder, CellType | type):
+            setattr(holder, "cell_contents" if isinstance(holder, CellType) else key, value)
+        else:
+            holder[key] = value
+
+
 class Access(NamedTuple):
     """How to read and write the contents of one type of object, and to compare two readings."""
 
@@ -108,9 +153,10 @@ class Contents:
 
 
 class Elements:
-    """A tensor that may be changed in place."""
+    """A tensor that may be changed in place. Without `trusts_version`, values are compared."""
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor, *, trusts_version: bool = True) -> None:
+        self._trusts_version = trusts_version
         self._tensor = tensor
         self._memory = tensor.data  # Assigning to `.data` points a tensor to other memory.
         self._kept = self._memory.clone()
@@ -119,7 +165,8 @@ class Elements:
     def changes(self) -> dict[Any, Any]:
         tensor = self._tensor
         if tensor.is_set_to(self._memory) and tensor.grad_fn is None:
-            is_unwritten = tensor.nbytes > SMALL_BYTES and tensor._version == self._version
+            trusts_version = self._trusts_version and tensor.nbytes > SMALL_BYTES
+            is_unwritten = trusts_version and tensor._version == self._version
             # The version also counts writes that were undone, as those of an evaluation are.
             if is_unwritten or _are_equal(tensor, self._kept):
                 self._version = tensor._version
@@ -138,6 +185,12 @@ class Elements:
             self._tensor.detach_()
         self._tensor.data = self._memory.copy_(self._kept)
         self._version = self._tensor._version
+
+
+def is_dense(tensor: Tensor) -> bool:
+    """Return whether a tensor has ordinary memory, which can be read and written in place."""
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return is_plain and not (tensor.is_inference() or tensor.is_meta)
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:
