@@ -11,7 +11,7 @@ from pathlib import Path
 from ..experiments.description import learning_rate
 from ..migrations.grids import MARGIN_RACE_KEY
 from ..results.ranking.results import Tune
-from ..results.rows.settings import Candidate, Space, equal_grids
+from ..results.rows.settings import Candidate, Space, count_points, equal_grids
 from ..training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
 from ..util.signatures import signature_of
@@ -66,7 +66,7 @@ class Grids:
         for name, rates in grids.items():
             if name in self.untunable:
                 # Optuna is needed only if the other settings have more combinations than trials.
-                tune = self.tune if math.prod(map(len, others[name].values())) > trials else "grid"
+                tune = self.tune if count_points(others[name]) > trials else "grid"
                 searches[name] = plain(name, tune, [self.untunable[name]], others=others[name])
                 searches[name].startup = trials  # On lists alone, TPE mostly repeats a trial.
             elif self.tune == "grid" and self.version:

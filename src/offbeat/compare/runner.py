@@ -11,7 +11,7 @@ from dataclasses import replace
 from ..experiments.description import learning_rate
 from ..experiments.experiment import Experiment
 from ..grid.executor import Execution, Executor
-from ..grid.search import Score, Values, run_searches
+from ..grid.search import Score, Values, listed_or_bounds, run_searches
 from ..grid.tasks import Task
 from ..migrations.grids import MARGIN_RACE_KEY
 from ..results.ranking.results import Comparison, Entry, Trial, common_seconds
@@ -76,7 +76,8 @@ class ComparisonRunner:
         plan, options, seeds = self.plan, self._options, self.plan.tuning_seeds
         others = search_spaces(options.over or {}, plan.entries, timed=plan.timed)
         for name, space in others.items():  # Build every run now, so that invalid ones raise.
-            for seed, *values in itertools.product(plan.seeds, *space.values()):
+            checked = map(listed_or_bounds, space.values())
+            for seed, *values in itertools.product(plan.seeds, *checked):
                 plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
         searches = self._grids.searches(
             others, trials=options.trials, seed=seeds.sampler, timed=plan.timed

@@ -36,6 +36,7 @@ class Range:
     low: float
     high: float
     log: bool = False
+    step: float | None = None
 
     def is_edge(self, value: float) -> bool:
         """Return whether a value is close to a bound other than zero."""
@@ -255,6 +256,11 @@ def run_searches[S: Search](
             search.scores.append((values, result))
 
 
+def listed_or_bounds(values: Sequence[Any] | Range) -> Sequence[Any]:
+    """Return the values of a list, or the bounds of a range."""
+    return [values.low, values.high] if isinstance(values, Range) else values
+
+
 def at_edge(value: Any, space: Sequence[Any] | Range) -> bool:
     """Return whether a number is at an end of the values searched. Zero is a natural limit."""
     if isinstance(space, Range):
@@ -295,8 +301,10 @@ def _suggest(trial: Any, name: str, values: list[Any] | Range) -> Any:
         return values[trial.suggest_categorical(name, range(len(values)))]
     low, high = values.low, values.high
     if isinstance(low, int) and isinstance(high, int):
-        return trial.suggest_int(name, low, high, log=values.log)
-    drawn = trial.suggest_float(name, low, high, log=values.log)
+        return trial.suggest_int(name, low, high, log=values.log, step=values.step or 1)
+    drawn = trial.suggest_float(name, low, high, log=values.log, step=values.step)
+    if values.step:
+        return float(f"{drawn:.12g}")  # Three steps of 0.1 are 0.30000000000000004.
     # The values of a narrow range, such as 0.999 to 0.9999, differ only after their first digits.
     shared_digits = int(math.log10(max(abs(low), abs(high)) / (high - low))) if low < high else 0
     value = _round_off(drawn, shared_digits)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from ...grid.search import Values
+from ...grid.search import Range, Values, listed_or_bounds
 from ...results.ranking.results import Entry
 from ...results.reading.comparison_files import entries_from_tables
 from ...results.rows.settings import settings_as_text
@@ -44,5 +44,8 @@ def _values_of(point: Mapping[str, Any], space: Mapping[str, Any]) -> Values:
     }
 
 
-def _named(name: str, text: str, values: Sequence[Any]) -> Any:
-    return {settings_as_text(((name, value),))[name]: value for value in values}[text]
+def _named(name: str, text: str, values: Sequence[Any] | Range) -> Any:
+    known = {settings_as_text(((name, value),))[name]: value for value in listed_or_bounds(values)}
+    if isinstance(values, Range) and text not in known:
+        return type(values.low)(text)
+    return known[text]

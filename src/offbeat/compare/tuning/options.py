@@ -18,7 +18,7 @@ class SearchOptions:
     """The fields have the names of the arguments, and the defaults that they have with `tuned`."""
 
     rates: Sequence[float] | None = None
-    over: Mapping[str, Sequence[Any]] | None = None
+    over: Mapping[str, Any] | None = None
     tune: Tune = "grid"
     trials: int = 20
     extend: int | None = None

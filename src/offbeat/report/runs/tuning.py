@@ -29,6 +29,8 @@ _ROW_RATIO = 1000
 """A row whose scores are this many times another's does not widen the scale."""
 _LOG_RATIO = 10
 """The vertical axis is logarithmic if the means span this factor."""
+_MAX_LINES = 8
+"""If Optuna sampled more combinations of the other settings, a row's trials are one series."""
 _FAILURES = {
     Failure.DIVERGED: ("a seed diverged", "x"),
     Failure.NONE: ("a seed diverged", "x"),  # It ended with a loss or metric that overflowed.
@@ -80,6 +82,7 @@ def tuning_chart(ranking: Ranking, overlay: bool = False) -> Chart:
     sentences = [table.setup, "One tuning seed." if seeds == "1" else spread]
     sentences += [f"{note}." for note in table.unfinished]
     chart = Chart(
+        kind="scatter" if any(map(_is_scattered, rows)) else "line",
         x="learning rate",
         log=True,
         panels=[panel for score in lines for panel in _panels(score, lines[score])],
@@ -111,12 +114,19 @@ def _is_undefined(trial: Trial) -> bool:
     return trial.error is None and math.isfinite(trial.loss) and math.isnan(trial.value or 0)
 
 
+def _is_scattered(row: Entry) -> bool:
+    combinations = {label(trial.settings) for trial in row.trials}
+    return row._record.request.is_sampled and len(combinations) > _MAX_LINES
+
+
 def _lines(row: Entry, score: _Score, default_name: str) -> list[Series]:
     """Return a series for each combination of the settings that were tuned with the rate."""
     lines: dict[str, Series] = {}
     for point in trials_by_point(row.trials):
         values, mark = settings_as_text(point[0].settings), _mark(point, score)
         name = ", ".join(starmap(value_label, sorted(values.items()))) or default_name
+        if _is_scattered(row):
+            name = "trials with any values of the other settings"
         line = lines.setdefault(name, Series(name, []))
         line.marks.append(mark)
         is_selected_rate = row.rate is not None and label(float(row.rate)) == label(mark.x)

@@ -20,10 +20,12 @@ from ...experiments.config import experiment_of
 from ...experiments.description import config_name
 from ...experiments.experiment import Experiment
 from ...experiments.overrides import full_name_hint, period_hint, replaced, setting_names
+from ...grid.search import Range
 from ...grid.value_names import value_names
 from ...methods import SGD
 from ...problems import IID, Problem
 from ...runs.naming import LR_SETTING, value_key
+from ...util.arguments import quoted
 from ...util.credentials import hide_named
 from ...util.labels import label, optimizer_class
 from ...util.numeric import nearest_whole
@@ -33,7 +35,7 @@ from .one_machine import ONE_MACHINE, alone, needs_several_workers
 
 Settings = tuple[tuple[str, Any], ...]
 """Names such as "method.local_steps" or "optimizer.momentum", and their values."""
-Space = dict[str, list[Any]]
+Space = dict[str, list[Any] | Range]
 """The values to try for each tuned setting."""
 MISSING = object()
 BATCH_SIZE = "problem.batch_size"
@@ -96,6 +98,9 @@ def build_candidates(
                 name, vars(experiment), *({"method": m} for m in methods.values())
             )
             raise ValueError(f"Experiment has no setting {name!r}{hint}")
+        for name, values in varying.items():
+            if not hasattr(values, "__len__"):
+                raise ValueError(f"the values of {name} are {quoted(values)}; pass a list")
         shared = {name: v for name, v in varying.items() if not name.startswith("method.")}
         rows = [*saved.get("methods", ()), *(row["name"] for row in saved.get("rows", ()))]
         variants = [
@@ -252,7 +257,7 @@ def has_setting(entry: Candidate, setting: str) -> bool:
 
 
 def search_spaces(
-    over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate], *, timed: bool
+    over: Mapping[str, Sequence[Any] | Range], entries: Mapping[str, Candidate], *, timed: bool
 ) -> dict[str, Space]:
     """Return each candidate's search space: the tuned settings (`over`) that it has.
 
@@ -275,7 +280,8 @@ def search_spaces(
                 f"has, or {BATCH_SIZE} without full_batch; give "
                 f"learning rates as rates{hint}"
             )
-        _require_distinct(setting, list(map(label, values)))  # Trials are saved under these.
+        if not isinstance(values, Range):
+            _require_distinct(setting, list(map(label, values)))  # Trials are saved under these.
         has_time_limit = any(entries[name].experiment.budget.seconds for name in applies_to)
         if setting == BATCH_SIZE and (timed or has_time_limit):
             raise ValueError(
@@ -284,8 +290,13 @@ def search_spaces(
                 "final value, with a budget in epochs or samples"
             )
         for name in applies_to:
-            by_entry[name][setting] = list(values)
+            by_entry[name][setting] = values if isinstance(values, Range) else list(values)
     return by_entry
+
+
+def count_points(space: Space) -> float:
+    """Return the number of combinations, which is infinite if a setting has a range."""
+    return math.prod(math.inf if isinstance(each, Range) else len(each) for each in space.values())
 
 
 def equal_grids(
@@ -296,7 +307,7 @@ def equal_grids(
     A method with fewer combinations of other settings gets a finer grid. If one method tunes three
     values of `local_steps` and another tunes nothing else, the second gets three times the rates.
     """
-    sizes = {name: math.prod(map(len, space.values())) for name, space in space_of.items()}
+    sizes = {name: int(count_points(space)) for name, space in space_of.items()}
     common_multiple = math.lcm(*sizes.values())
     if min(map(len, rates_of.values())) < 2 and len({*sizes.values()}) > 1:
         raise ValueError(
