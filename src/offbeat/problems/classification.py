@@ -5,6 +5,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from offbeat.problems.batch import IGNORE_INDEX
+from offbeat.problems.holdout import are_class_indices
 from offbeat.problems.means import LossObserver
 from offbeat.problems.problem import Problem
 
@@ -23,8 +24,21 @@ class Classification(Problem):
 
 def accuracy(outputs: Tensor, targets: Tensor) -> float:
     """Return the top-1 accuracy of logits (N, classes, ...), ignoring targets of -100."""
+    return share_correct(outputs.argmax(1), targets)
+
+
+def share_correct(guesses: Tensor, targets: Tensor) -> float:
     counted = targets != IGNORE_INDEX
-    return (outputs.argmax(1) == targets)[counted].cpu().double().mean().item()
+    return (guesses == targets)[counted].cpu().double().mean().item()
+
+
+def has_classes(logits: object, targets: object) -> bool:
+    """Return whether accuracy applies: `logits` is (N, classes), and `targets` index into it."""
+    if not (
+        isinstance(logits, Tensor) and isinstance(targets, Tensor) and are_class_indices(targets)
+    ):
+        return False
+    return logits.ndim == 2 and logits.shape[1] > 1 and first_invalid_class(logits, targets) is None
 
 
 def first_invalid_class(outputs: Tensor, targets: Tensor) -> tuple[int, int] | None:
