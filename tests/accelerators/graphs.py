@@ -53,7 +53,10 @@ class Graph(TorchDispatchMode):
     def register_generator_state(self, state):
         pass
 
-    def capture_begin(self, capture_error_mode):
+    def pool(self):
+        return id(self)
+
+    def capture_begin(self, pool, capture_error_mode):
         assert torch.accelerator.current_stream().stream_id, "the default stream cannot capture"
         Graph.captures += 1
         live.add(self)

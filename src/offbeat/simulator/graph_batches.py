@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from torch import Tensor
+
+from ..problems.batch import Batch
 from ..training.experiment_setup import ExperimentSetup
-from ..training.gradient_backends import PendingGradient
 from ..training.graphs.capture import NoGraph, warm_up
 from ..training.graphs.inputs import Inputs
 from ..training.proof import Proof, prove
@@ -23,34 +25,40 @@ class GraphBatches:
         self._has_begun = False
         self._check_augment = setup.user_code.cached(self._forget_changed_augment)
 
-    def inputs_of(self, job: PendingGradient) -> Inputs:
+    def inputs_of(self, indices: Tensor, seed: int) -> Inputs:
+        return self.gathered(indices, seed) or self.read(indices, seed)
+
+    def gathered(self, indices: Tensor, seed: int) -> Inputs | None:
+        """Return the inputs from which a graph makes the batch, if it can."""
         data = self._setup.data
         if not self._has_begun:
             self._has_begun = True
-            self.augment_proof = self._proof_of_augment(job)
+            self.augment_proof = self._proof_of_augment(indices, seed)
         self._check_augment()
         if data.augment is None or self.augment_proof is not None:
-            gather = data.train.gather(job.indices, job.seed)
+            gather = data.train.gather(indices, seed)
             if gather is not None:
-                return Inputs(gather.choice, gather.function, data.augment)
-        return Inputs(self._setup.loader.read(job.indices, job.seed))
+                return Inputs(gather.choice, len(indices), seed, gather.function, data.augment)
+        return None
 
-    def make(self, job: PendingGradient, inputs: Inputs) -> None:
-        """Give a job the batch that a graph would make, so that it can be computed eagerly."""
+    def read(self, indices: Tensor, seed: int) -> Inputs:
+        return Inputs(self._setup.loader.read(indices, seed), len(indices), seed)
+
+    def make(self, inputs: Inputs) -> Batch:
+        """Return the batch that a graph would make, so that it can be computed eagerly."""
         if inputs.gather is None:
-            job.batch = inputs.values
-        else:
-            batch = inputs.gather(send(inputs.values, self._device))
-            job.batch = self._setup.loader.augmented(batch, job.seed)
+            return inputs.values
+        batch = inputs.gather(send(inputs.values, self._device))
+        return self._setup.loader.augmented(batch, inputs.seed)
 
     def _forget_changed_augment(self) -> None:
         if self.augment_proof is not None and self.augment_proof.has_changed():
             self.augment_proof = None
 
-    def _proof_of_augment(self, job: PendingGradient) -> Proof | None:
+    def _proof_of_augment(self, indices: Tensor, seed: int) -> Proof | None:
         """Return the proof of `augment`, if it can be part of a graph."""
         data = self._setup.data
-        gather = data.train.gather(job.indices, job.seed)
+        gather = data.train.gather(indices, seed)
         augment = data.augment
         if augment is None or gather is None:
             return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -84,12 +83,6 @@ def plain_modes(dtype: torch.dtype) -> Generator[None]:
         while torch.autocast_decrement_nesting() > 0:
             stack.callback(torch.autocast_increment_nesting)
         yield
-
-
-def configure_cublas(device: str) -> None:
-    """Select a reproducible cuBLAS workspace. Must precede the first matrix product."""
-    if torch.device(device).type == "cuda":
-        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 import torch
@@ -11,7 +11,13 @@ from torch import Tensor, nn
 from ..problems import Problem, Samples, call_model
 from ..problems.batch import Batch
 from ..problems.evaluation import evaluation_batch_size
-from ..problems.means import CHECKED_BATCHES, CountedBatches, batch_dependence, batch_mean
+from ..problems.means import (
+    CHECKED_BATCHES,
+    CountedBatches,
+    batch_dependence,
+    batch_mean,
+    weighted_on_device,
+)
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import micro_batch_size_of, penalty_of
 from ..tensors.batch_norm import is_batch_norm
@@ -75,36 +81,59 @@ class FullBatchEvaluator(Evaluator):
     ) -> None:
         self._marks = marks
         self._backward = Backward(module, scales=scales_loss)
-        self._buffer = EvaluationBuffer(module)
+        self.buffer = EvaluationBuffer(module)
         self._problem = problem
         self._loader = loader
         self._chunk_size = chunk_size
 
     def answer(self, job: PendingGradient) -> None:
-        """Set the job's gradient and loss to running weighted means over the chunks."""
-        buffer = self._buffer
+        chunks = self._chunks(job)
+        self.accumulate(job, ((self._loader.read(rows, seed), len(rows)) for rows, seed in chunks))
+
+    def accumulate(self, job: PendingGradient, chunks: Iterable[tuple[Batch, int]]) -> None:
+        """Set the job's gradient and loss to weighted means over batches of these sizes."""
+        buffer = self.buffer
         buffer.hold(job.snapshot)
         seed_generators(job.seed, job.snapshot.device)
         seed_python_generators(job.seed)
         dtype = torch.promote_types(job.snapshot.dtype, torch.float32)
-        mean, total_weight, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
+        mean, total_weight = torch.zeros_like(job.snapshot, dtype=dtype), 0.0
+        losses: list[tuple[Tensor, float]] = []
         # The parameters that no chunk has used so far. They are marked, so that steps skip them.
         missing = set(range(len(buffer.parameters)))
-        for chunk, seed in self._chunks(job):
-            forward = partial(self._forward, self._loader.read(chunk, seed), len(chunk))
+        for batch, samples in chunks:
+            forward = partial(self._forward, batch, samples)
             loss, weight = forward()
             if weight:
                 total_weight += weight
                 tensors, unused = self._backward.gradients(loss, lambda again=forward: again()[0])
                 missing &= unused
                 mean.lerp_(buffer.layout.flatten(tensors).to(dtype), weight / total_weight)
-                job.loss += (loss.item() - job.loss) * weight / total_weight
-        job.vector = mean.to(job.snapshot.dtype)
-        if self._marks:
-            mark_only(job.vector, buffer.layout, missing)
+                losses.append((loss.detach().clone(), weight))
+        job.loss = mean_loss((loss.item(), weight) for loss, weight in losses)
+        job.vector = self._marked(mean.to(job.snapshot.dtype), missing)
+
+    def add_on_device(
+        self, snapshot: Tensor, mean: Tensor, total_weight: Tensor, batch: Batch, samples: int
+    ) -> tuple[Tensor, Tensor, Tensor]:
+        """Take one step of `accumulate` without waiting, unless the chunk has no weight.
+
+        Returns the chunk's loss and weight, and the job's gradient if this chunk is its last.
+        """
+        self.buffer.hold(snapshot)
+        outputs = call_model(self.buffer.module, batch[0])
+        loss, weight = weighted_on_device(self._problem.loss, outputs, batch[1], samples)
+        loss = self._with_penalty(loss)
+        tensors, unused = self._backward.gradients(loss, None)
+        share = weight / total_weight.add_(weight)
+        mean.lerp_(self.buffer.layout.flatten(tensors).to(mean.dtype), share.to(mean.dtype))
+        return loss.detach(), weight, self._marked(mean.to(snapshot.dtype, copy=True), unused)
+
+    def _marked(self, gradient: Tensor, missing: set[int]) -> Tensor:
+        return mark_only(gradient, self.buffer.layout, missing) if self._marks else gradient
 
     def release(self) -> None:
-        self._buffer.release()
+        self.buffer.release()
 
     def _chunks(self, job: PendingGradient) -> Iterator[tuple[Tensor, int]]:
         """Yield the indices and the seed of each chunk. Those of micro-batches are known ahead."""
@@ -116,9 +145,22 @@ class FullBatchEvaluator(Evaluator):
     def _forward(self, batch: Batch, samples: int) -> tuple[Tensor, float]:
         """Return a chunk's loss and its weight, which is 0 if all of its targets are ignored."""
         inputs, targets = batch
-        module, penalty = self._buffer.module, penalty_of(self._problem)
-        mean = batch_mean(self._problem.loss, call_model(module, inputs), targets, samples)
+        outputs = call_model(self.buffer.module, inputs)
+        mean = batch_mean(self._problem.loss, outputs, targets, samples)
         if mean is None:
             return torch.zeros(()), 0.0
-        # The mean over the chunks counts the penalty once.
-        return mean.value if penalty is None else mean.value + penalty(module), mean.weight
+        return self._with_penalty(mean.value), mean.weight
+
+    def _with_penalty(self, loss: Tensor) -> Tensor:
+        """Add the penalty to a chunk's loss. The mean over the chunks counts it once."""
+        penalty = penalty_of(self._problem)
+        return loss if penalty is None else loss + penalty(self.buffer.module)
+
+
+def mean_loss(chunks: Iterable[tuple[float, float]]) -> float:
+    """Return the mean of losses with these positive weights, or 0 if there are none."""
+    mean = total_weight = 0.0
+    for loss, weight in chunks:
+        total_weight += weight
+        mean += (loss - mean) * weight / total_weight
+    return mean

@@ -19,6 +19,7 @@ from ...util.errors import user_code_location
 from ...util.random_state import comparable_random_state
 from ..determinism import seeded
 
+SHORT_MEMORY = "memory is short"
 _FAILED_GRAPHS: list[object] = []
 """Graphs whose capture could not be ended. The allocator may still refer to them."""
 
@@ -45,6 +46,14 @@ def free_bytes(device: torch.device) -> int:
     return min(free, int(limit) - accelerator.memory_reserved(device))
 
 
+def spare_bytes(device: torch.device, needed: int) -> int:
+    """Return the free memory beyond `needed`. If that is negative, empty the cache first."""
+    if free_bytes(device) < needed:
+        accelerator: Any = torch.get_device_module(device)
+        accelerator.empty_cache()
+    return free_bytes(device) - needed
+
+
 def warm_up(work: Callable[[], object], device: torch.device) -> None:
     """Run `work` eagerly, without changing any generator.
 
@@ -69,7 +78,7 @@ def explaining_failure() -> Generator[None]:
         raise
     except Exception as error:
         if is_out_of_memory(error):
-            raise NoGraph("memory is short") from error
+            raise NoGraph(SHORT_MEMORY) from error
         where = user_code_location(error)
         if "called a synchronizing" in str(error):
             raise NoGraph(f"the code reads or sends a tensor's values{where}") from error
@@ -90,11 +99,13 @@ def _waits_forbidden(device: torch.device) -> Generator[None]:
 
 
 @contextmanager
-def capturing(graph: Any, device: torch.device, states: Sequence[Any]) -> Generator[None]:
+def capturing(
+    graph: Any, device: torch.device, states: Sequence[Any], pool: Any
+) -> Generator[None]:
     """Record the current stream's work in `graph`. It may draw from these generator states.
 
     The first state is in use until the block selects another. The global state takes no part,
-    because a failed capture would leave it unusable.
+    because a failed capture would leave it unusable. `pool` is the memory of another graph, if any.
     """
     generator: Any = default_generator(device)
     with ExitStack() as stack:
@@ -106,7 +117,7 @@ def capturing(graph: Any, device: torch.device, states: Sequence[Any]) -> Genera
         if torch.__version__ < "2.14":  # Later versions register a state when it is first used.
             for state in states:
                 graph.register_generator_state(state)
-        graph.capture_begin(capture_error_mode="thread_local")
+        graph.capture_begin(pool=pool, capture_error_mode="thread_local")
         try:
             yield
         finally:

@@ -2,108 +2,38 @@
 
 from __future__ import annotations
 
-import copy
-import math
-from collections import defaultdict
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from ...problems.batch import are_identical, leaves
+from ...problems.batch import are_identical
 from ...tensors.batch_norm import drop_running_statistics
-from ...util.devices import pinned, send
-from ..determinism import fork_generators
-from ..gradient_backends import PendingGradient, SerialEvaluator, wide_sum
+from ..determinism import seeded
+from ..gradient_backends import PendingGradient
 from ..loading import augment_seed
 from .capture import (
+    SHORT_MEMORY,
     NoGraph,
-    capturing,
     default_generator,
     explaining_failure,
     free_bytes,
     warm_up,
 )
+from .computations import Computation, Pass
 from .inputs import Inputs
+from .lane import Lane, Started
 
 MEMORY_SHARE = 0.5
 """The share of the spare memory that the lanes may take."""
-_IDLE_STREAMS = defaultdict[torch.device, list[torch.Stream]](list)
-"""The streams of closed lanes. PyTorch has only 32, and keeps a cuBLAS workspace for each."""
-
-
-class Started(NamedTuple):
-    """A gradient that is queued on a lane. Its tensors hold values once `done` has occurred."""
-
-    done: torch.Event
-    gradient: Tensor
-    report: Tensor
-    """The loss and the sum of the gradient, on the CPU."""
-    generator_state: Tensor
-    """The state in which the serial backend would leave the device's generator."""
-
-
-class Lane:
-    """One graph of `serial.compute`, for inputs of one form."""
-
-    def __init__(self, serial: SerialEvaluator, inputs: Inputs) -> None:
-        self._flat = serial.buffer.flat.new_empty(serial.buffer.layout.size)
-        self._device = self._flat.device
-        self._values = _copy_on(self._device, inputs)
-        self._tensors = [leaf for leaf in leaves(self._values) if isinstance(leaf, Tensor)]
-        generator: Any = default_generator(self._device)
-        self._for_augment = generator.clone_state()
-        self._for_model = generator.clone_state()
-        idle = _IDLE_STREAMS[self._device]
-        self.stream = idle.pop() if idle else torch.Stream(self._device)
-        accelerator: Any = torch.get_device_module(self._device)
-        self._graph = accelerator.CUDAGraph()
-        self._outputs: list[Tensor] = []
-
-    def capture(self, serial: SerialEvaluator, inputs: Inputs) -> None:
-        generator: Any = default_generator(self._device)
-        self.stream.wait_stream(torch.accelerator.current_stream(self._device))
-        states = self._for_augment, self._for_model
-        with self.stream, capturing(self._graph, self._device, states):
-            batch = _batch_from(self._values, inputs)
-            generator.graphsafe_set_state(self._for_model)
-            serial.buffer.bind(self._flat)
-            loss, gradient = serial.compute(self._flat, batch)
-            assert isinstance(gradient, Tensor)
-            self._outputs = [gradient, torch.stack([loss, wide_sum(gradient)])]
-
-    def start(self, job: PendingGradient, inputs: Inputs) -> Started:
-        """Queue a job behind the lane's earlier ones. Keep its tensors alive until it is done."""
-        if inputs.augment is not None:
-            self._for_augment.manual_seed(augment_seed(job.seed))
-        self._for_model.manual_seed(job.seed)
-        # The caller's stream will use the gradient, so it allocates the memory.
-        gradient = torch.empty_like(job.snapshot)
-        self.stream.wait_stream(torch.accelerator.current_stream(self._device))
-        with self.stream:
-            self._flat.copy_(job.snapshot)
-            for static, tensor in zip(self._tensors, inputs.tensors, strict=True):
-                static.copy_(pinned(tensor) if tensor.is_cpu else tensor, non_blocking=True)
-            self._graph.replay()
-            gradient.copy_(self._outputs[0])
-            report = self._outputs[1].to("cpu", non_blocking=True)
-        return Started(self.stream.record_event(), gradient, report, self._for_model.get_state())
-
-    def close(self) -> None:
-        """Destroy the graph, whose jobs must have ended.
-
-        Left to the garbage collector, that could free the cuBLAS workspace of a newer graph.
-        """
-        self._outputs.clear()
-        self._graph.reset()
-        _IDLE_STREAMS[self._device].append(self.stream)
 
 
 class Lanes:
     """Up to `wanted` lanes for one model, which take jobs in turn.
 
-    They share the model of `serial`, since only a capture runs it. `job` and `inputs` are an
-    example, of which each lane must give the serial backend's gradient.
+    They share the model of `computation`, since only a capture runs it. `job` and its `passes` are
+    an example, of which each lane must give the serial backend's gradient.
 
     Args:
         reserved: the bytes that the rest of the run is expected to allocate.
@@ -114,37 +44,47 @@ class Lanes:
 
     def __init__(
         self,
-        serial: SerialEvaluator,
+        computation: Computation,
         job: PendingGradient,
-        inputs: Inputs,
+        passes: Sequence[Inputs],
         wanted: int,
         reserved: int,
     ) -> None:
-        self.serial = serial
-        self.form = inputs.form
+        self.forms: list[object] = []
+        """The forms of batch for which every lane has a graph."""
         self.shortage: str | None = None
         """The reason for having fewer lanes than were wanted."""
         self._device = job.snapshot.device
+        self._accelerator: Any = torch.get_device_module(self._device)
         self._lanes: list[Lane] = []
         self._turn = 0
         try:
-            self._add_lanes(job, inputs, wanted, reserved)
+            self._add_lanes(_Example(computation, job, passes, self.forms), wanted, reserved)
         except NoGraph as error:
             self.shortage = str(error)
         except BaseException:
             self.close()
             raise
         if self.shortage is not None:
-            self._empty_cache()  # Return the memory of a lane that was not kept.
+            self._accelerator.empty_cache()  # Return the memory of a lane that was not kept.
         if not self._lanes:
             raise NoGraph(self.shortage)
 
     def __len__(self) -> int:
         return len(self._lanes)
 
-    def start(self, job: PendingGradient, inputs: Inputs) -> Started:
+    def add_forms(
+        self, computation: Computation, job: PendingGradient, passes: Sequence[Inputs]
+    ) -> None:
+        """Capture graphs for another example. If this raises `NoGraph`, close the lanes."""
+        example = _Example(computation, job, passes, self.forms)
+        for lane in self._lanes:
+            example.capture_on(lane)
+        self.forms = example.forms
+
+    def start(self, job: PendingGradient, passes: Sequence[Inputs]) -> Started:
         self._turn = (self._turn + 1) % len(self._lanes)
-        return self._lanes[self._turn].start(job, inputs)
+        return self._lanes[self._turn].start(job, _numbered(passes, self.forms))
 
     def settle(self) -> None:
         """Make later work on the current stream follow all queued jobs. The host does not wait."""
@@ -157,61 +97,96 @@ class Lanes:
         while self._lanes:
             self._lanes.pop().close()
 
-    def _add_lanes(self, job: PendingGradient, inputs: Inputs, wanted: int, reserved: int) -> None:
-        self._empty_cache()  # A capture cannot use or free cached memory.
-        expected = self._serial_result(job, inputs)
-        # All lanes would write to these statistics at once, and training does not read them.
-        drop_running_statistics(self.serial.buffer.module)
-        values = _copy_on(self._device, inputs)
-        warm_up(
-            lambda: self.serial.compute(job.snapshot, _batch_from(values, inputs)), self._device
-        )
-        free = free_bytes(self._device)
-        allowed = MEMORY_SHARE * (free - reserved)
-        self._add_lane(job, inputs, expected)
-        fitting = math.floor(allowed / max(1, free - free_bytes(self._device)))
-        if fitting < 1:
+    def _add_lanes(self, example: _Example, wanted: int, reserved: int) -> None:
+        self.forms = example.forms
+        # Other processes change the free memory, so measure a lane by this process's own.
+        before = self._accelerator.memory_reserved(self._device)
+        self._add_lane(example)
+        size = self._accelerator.memory_reserved(self._device) - before
+        if not self._fit(1, size, reserved):
             self.close()
-        while len(self._lanes) < min(wanted, fitting):
-            self._add_lane(job, inputs, expected)
-        if fitting < wanted:
-            raise NoGraph("memory is short")
+        while 0 < len(self) < wanted and self._fit(len(self) + 1, size, reserved):
+            self._add_lane(example)
+        if len(self) < wanted:
+            raise NoGraph(SHORT_MEMORY)
 
-    def _serial_result(self, job: PendingGradient, inputs: Inputs) -> PendingGradient:
-        with explaining_failure(), fork_generators(self._device):
-            default_generator(self._device).manual_seed(augment_seed(job.seed))
-            batch = _batch_from(_copy_on(self._device, inputs), inputs)
-            expected = PendingGradient(job.snapshot, job.samples, job.seed, batch)
-            self.serial.answer(expected)
-        return expected
+    def _fit(self, count: int, size: int, reserved: int) -> bool:
+        spare = free_bytes(self._device) + len(self) * size - reserved
+        return count * size <= MEMORY_SHARE * spare
 
-    def _add_lane(self, job: PendingGradient, inputs: Inputs, expected: PendingGradient) -> None:
+    def _add_lane(self, example: _Example) -> None:
         with explaining_failure():
-            lane = Lane(self.serial, inputs)
-            try:
-                lane.capture(self.serial, inputs)
-                started = lane.start(job, inputs)
-                torch.accelerator.current_stream(self._device).wait_event(started.done)
-                if not are_identical(started.gradient, expected.vector):
-                    raise NoGraph("a graph's gradient differs from the serial one")
-            except BaseException:
-                lane.stream.synchronize()
-                lane.close()
-                raise
+            lane = Lane(example.computation)
+        try:
+            example.capture_on(lane)
+        except BaseException:
+            lane.stream.synchronize()
+            lane.close()
+            raise
         self._lanes.append(lane)
 
-    def _empty_cache(self) -> None:
+
+class _Example:
+    """A job with its serial gradient. Creating it shows whether a capture can succeed."""
+
+    def __init__(
+        self,
+        computation: Computation,
+        job: PendingGradient,
+        passes: Sequence[Inputs],
+        known_forms: Sequence[object],
+    ) -> None:
+        self.computation = computation
+        self._job = job
+        self._device = job.snapshot.device
+        self.forms = list(known_forms)
+        self._new: list[Inputs] = []
+        """One pass of each form that has no graph yet."""
+        for inputs in passes:
+            if inputs.form not in self.forms:
+                self.forms.append(inputs.form)
+                self._new.append(inputs)
+        # A second pass checks the accumulation, and further ones would only take time.
+        self._passes = [*self._new, *passes[1:2]]
         accelerator: Any = torch.get_device_module(self._device)
-        accelerator.empty_cache()
+        accelerator.empty_cache()  # A capture cannot use or free cached memory.
+        self._expected = self._serial_gradient()
+        # All lanes would write to these statistics at once, and training does not read them.
+        drop_running_statistics(computation.buffer.module)
+        for inputs in self._new:
+            self._warm_up(inputs)
+
+    def capture_on(self, lane: Lane) -> None:
+        with explaining_failure():
+            for inputs in self._new:
+                lane.capture(self.computation, inputs)
+            started = lane.start(self._job, _numbered(self._passes, self.forms))
+            torch.accelerator.current_stream(self._device).wait_event(started.done)
+            if not are_identical(started.gradient, self._expected):
+                raise NoGraph("a graph's gradient differs from the serial one")
+
+    def _serial_gradient(self) -> Tensor:
+        job = PendingGradient(self._job.snapshot, self._job.samples, self._job.seed)
+        with explaining_failure(), seeded(0, self._device):
+            self.computation.eagerly(job, [self._made(inputs) for inputs in self._passes])
+        assert isinstance(job.vector, Tensor)
+        return job.vector
+
+    def _made(self, inputs: Inputs) -> Pass:
+        default_generator(self._device).manual_seed(augment_seed(inputs.seed))
+        return inputs.batch_from(inputs.copy_on(self._device)), inputs.samples
+
+    def _warm_up(self, inputs: Inputs) -> None:
+        snapshot = self._job.snapshot
+        with explaining_failure():
+            values = inputs.copy_on(self._device)
+            sums = self.computation.new_sums(snapshot)
+
+        def work() -> None:
+            self.computation.record(snapshot, sums, (inputs.batch_from(values), inputs.samples))
+
+        warm_up(work, self._device)
 
 
-def _copy_on(device: torch.device, inputs: Inputs) -> Any:
-    """Copy the values, since a model may modify them. Tensors that share memory still do so."""
-    if inputs.gather is None:
-        return copy.deepcopy(inputs.values)
-    return send(inputs.values.clone(), device)
-
-
-def _batch_from(values: Any, inputs: Inputs) -> Any:
-    batch = values if inputs.gather is None else inputs.gather(values)
-    return batch if inputs.augment is None else inputs.augment(*batch)
+def _numbered(passes: Sequence[Inputs], forms: Sequence[object]) -> list[tuple[int, Inputs]]:
+    return [(forms.index(inputs.form), inputs) for inputs in passes]
