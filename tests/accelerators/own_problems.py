@@ -89,13 +89,42 @@ def test_a_batch_uploads_only_indices_unless_the_dataset_is_large(limit, uploads
     assert torch.equal(split.to("cpu").batch(torch.arange(4))[0], X[10:14])
 
 
-def test_evaluating_a_tensor_dataset_rarely_waits_for_the_device():
-    experiment = simulate(partial(nn.Linear, 8, 3)).experiment
-    problem = replace(experiment.problem, test=TensorDataset(X.repeat(16, 1), Y.repeat(16)))
-    setup = ExperimentSetup(replace(experiment, problem=problem))
-    evaluation, stand_in.synchronizations.value = setup.evaluation, 0
-    evaluation.held_out(setup.initial)
-    assert stand_in.synchronizations.value <= 35  # The check of larger batches takes four passes.
+def zeroes_first_class(outputs, targets):
+    return F.cross_entropy(outputs, targets.masked_fill_(targets == 0, -100))
+
+
+def tokens():
+    return nn.Sequential(nn.Linear(8, 6), nn.Unflatten(1, (3, 2)))
+
+
+MANY_X, MANY_Y = X.repeat(64, 1), Y.repeat(64)
+EVALUATED = {
+    "batch norm": (normalized, MANY_Y, F.cross_entropy),
+    "ignored": (normalized, MANY_Y.where(torch.arange(4096) < 3000, -100), F.cross_entropy),
+    "ignore_index": (normalized, MANY_Y, nn.CrossEntropyLoss(ignore_index=1)),
+    "class weights": (normalized, MANY_Y, nn.CrossEntropyLoss(torch.tensor([0.3, 1.7, 0.9]))),
+    "modified targets": (normalized, MANY_Y, zeroes_first_class),
+    "tokens": (tokens, torch.stack([MANY_Y, MANY_Y.flip(0)], 1), F.cross_entropy),
+    "probabilities": (normalized, MANY_X[:, :3].softmax(1), F.cross_entropy),
+    "regression": (normalized, MANY_X[:, :3], F.mse_loss),
+}
+
+
+@pytest.mark.parametrize("name", EVALUATED)
+def test_an_evaluation_waits_once_for_all_batches_and_equals_that_on_the_cpu(name):
+    model, targets, loss = EVALUATED[name]
+    experiment, results, waits = simulate().experiment, [], []
+    for device, count in ((DEVICE, 2048), (DEVICE, 4096), ("cpu", 4096)):
+        data = Split(MANY_X[:count], targets[:count].clone())
+        problem = Supervised(
+            model_factory=model, train=data, test=data, loss_function=loss, batch_size=8
+        )
+        setup = ExperimentSetup(replace(experiment, problem=problem, device=device))
+        evaluation, stand_in.synchronizations.value = setup.evaluation, 0
+        results.append(evaluation.held_out(setup.initial))
+        waits.append(stand_in.synchronizations.value)
+    assert waits[0] == waits[1] <= 18  # The check of larger batches takes four passes.
+    assert results[1] == pytest.approx(results[2], rel=1e-5)
 
 
 def test_another_default_device_is_refused_by_name():
