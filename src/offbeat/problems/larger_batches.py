@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from offbeat.problems.batch import call_model
 from offbeat.problems.datasets import DatasetSplit
+from offbeat.problems.deferred import DeferredMeans
 from offbeat.problems.joining import Part, are_close, copied, join
 from offbeat.problems.means import CHECKED_BATCHES, BatchMean, batch_mean, combine
 from offbeat.problems.problem import Problem
@@ -73,14 +74,17 @@ def _agrees(problem: Problem, model: nn.Module, samples: Samples) -> bool:
 def _outputs_and_loss(
     problem: Problem, model: nn.Module, samples: Samples, size: int
 ) -> tuple[list[Part], float]:
-    parts: list[Part] = []
-    means: list[BatchMean[Tensor] | None] = []
+    kept: list[Any] = []
+    means: list[BatchMean[Any] | None] = []
+    deferred = DeferredMeans(problem, means)
     for inputs, targets in samples.batches(size):
         outputs = call_model(model, inputs)
-        kept = copied(outputs)
-        mean = batch_mean(problem.loss, outputs, targets, size)
-        means.append(mean)
-        parts.append(Part(kept, size, mean.weight if mean else 0))
+        kept.append(copied(outputs))
+        if not deferred.add(outputs, targets, size):
+            means.append(batch_mean(problem.loss, outputs, targets, size))
+    deferred.finish()
+    weights = [mean.weight if mean else 0 for mean in means]
+    parts = [Part(outputs, size, weight) for outputs, weight in zip(kept, weights, strict=True)]
     return parts, combine(means)["loss"]
 
 
