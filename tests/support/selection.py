@@ -1,4 +1,4 @@
-"""Pytest hooks for the `slow` and `linux` markers, and for the skips that CI accepts."""
+"""Pytest hooks for the `slow` and `linux` markers, and for how CI treats skips and failures."""
 
 import re
 
@@ -42,6 +42,26 @@ def pytest_addoption(parser):
         action="store_true",
         help="Fail a test that is skipped for a reason that is not in KNOWN_SKIPS.",
     )
+    parser.addoption(
+        "--print-failures",
+        action="store_true",
+        help="Print each failure as it happens, so that a run which is cut off still names it.",
+    )
+
+
+def pytest_configure(config):
+    if config.getoption("--print-failures") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(FailurePrinter(config))
+
+
+class FailurePrinter:
+    def __init__(self, config):
+        self._config = config
+
+    def pytest_runtest_logreport(self, report):
+        if report.failed:
+            terminal = self._config.get_terminal_writer()
+            terminal.write(f"\nFAILED {report.nodeid}\n{report.longreprtext}\n", flush=True)
 
 
 def is_linux_only(path, config):

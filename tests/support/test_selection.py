@@ -28,6 +28,16 @@ def test_a_skip_for_an_unknown_reason_fails_only_with_known_skips_only(pytester,
 
 
 @pytest.mark.slow
+def test_a_failure_is_printed_before_a_run_is_cut_off(pytester, pytestconfig, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath))
+    pytester.makepyfile("import os\ndef test_a(): assert 1 == 2\ndef test_b(): os._exit(1)")
+    result = pytester.runpytest_subprocess(
+        "-q", "-p", "tests.support.selection", "--print-failures"
+    )
+    result.stdout.fnmatch_lines(["FAILED *::test_a", "*assert 1 == 2"])
+
+
+@pytest.mark.slow
 def test_a_slow_module_is_not_imported_by_the_quick_tests(pytester, run):
     pytester.makepyfile(
         test_quick="def test_quick(): ...",
