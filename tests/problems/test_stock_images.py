@@ -18,7 +18,7 @@ from offbeat.methods import LocalSGD
 from offbeat.problems import DataError, DatasetSplit, Supervised
 from offbeat.problems.seeding import GlobalRandomState
 from offbeat.util.notices import say_once
-from tests.support.stock_images import OneByOne, stock_dataset
+from tests.support.stock_images import OneByOne, resampled_dataset, stock_dataset
 
 pytestmark = pytest.mark.slow
 
@@ -85,6 +85,24 @@ def test_transforms_in_any_order(seed):
     torch.testing.assert_close(gather.function(gather.choice), batch, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("seed", range(60))
+def test_resizing_and_rotating_in_any_order(seed):
+    dataset = resampled_dataset(seed)
+    split = DatasetSplit(dataset).to("cpu")
+    assert_same_batch(split, dataset, torch.arange(seed % 3 * 15 + 1))
+    assert split.obstacle_to_batching() is None
+
+
+@pytest.mark.parametrize("conversion", [[], [v2.PILToTensor()]])
+@pytest.mark.parametrize("interpolation", ["bilinear", "bicubic"])
+def test_boxes_of_all_shapes_are_resized_in_the_library_s_order_of_axes(conversion, interpolation):
+    crop = v2.RandomResizedCrop((5, 7), (0.01, 1), (0.1, 10), T.InterpolationMode(interpolation))
+    dataset = stock_dataset(v2.Compose([*conversion, crop, v2.PILToTensor()]), size=12)
+    split = DatasetSplit(dataset).to("cpu")
+    assert_same_batch(split, dataset, torch.arange(64).repeat(8))
+    assert split.obstacle_to_batching() is None
+
+
 class Poisoned(datasets.CIFAR10):
     def __getitem__(self, index):
         image, label = super().__getitem__(index)
@@ -102,6 +120,10 @@ def edited(**attributes):
     return dataset
 
 
+def transformed(*steps):
+    return stock_dataset(T.Compose(steps))
+
+
 def hooked():
     flip = T.RandomHorizontalFlip()
     flip.register_forward_hook(lambda *arguments: arguments[2].rotate(90))
@@ -115,7 +137,15 @@ def hooked():
         (OneByOne(stock_dataset(usual())), "does not read its samples as"),
         (edited(transform=T.Compose([RandomHorizontalFlip(), FIXED])), "RandomHorizontalFlip"),
         (edited(transform=T.Compose([FIXED, lambda image: -image])), "<lambda>"),
-        (edited(transform=T.Compose([T.RandomRotation(9), FIXED])), "RandomRotation"),
+        (transformed(T.ColorJitter(0.1), FIXED), "ColorJitter"),
+        (transformed(FIXED, T.RandomRotation(9)), "RandomRotation comes after the conversion"),
+        (transformed(T.RandomRotation(9, center=(1, 1)), FIXED), "a center"),
+        (transformed(T.RandomRotation(9, T.InterpolationMode.BILINEAR), FIXED), "interpolation"),
+        (transformed(FIXED, v2.Resize(9)), "Resize comes after the conversion"),
+        (transformed(T.PILToTensor(), T.Resize(9)), "Resize comes after the conversion"),
+        (transformed(v2.PILToTensor(), v2.Resize(5, antialias=False)), "after the conversion"),
+        (transformed(T.Resize(9, T.InterpolationMode.LANCZOS), FIXED), "neither bilinear"),
+        (transformed(T.Resize(100), FIXED), "such large images"),
         (edited(transform=T.Compose([T.CenterCrop(10), FIXED])), "more than the image"),
         (edited(target_transform=lambda label: label % 2), "target_transform"),
         (edited(targets=[0.5] * 64), "targets are not"),
@@ -180,7 +210,7 @@ def test_a_run_is_bitwise_that_of_reading_one_by_one_and_records_how_it_read(tmp
 
 def test_random_held_out_samples_are_mentioned_once_and_the_advice_works(capsys):
     say_once.cache_clear()
-    problem = problem_of(stock_dataset(usual()), stock_dataset(FIXED))
+    problem = problem_of(OneByOne(stock_dataset(usual())), stock_dataset(FIXED))
     compare = partial(offbeat.compare_methods, [LocalSGD()], seeds=[0], rates=[0.01, 0.1])
     compare(problem, extend=0, **SETTINGS)
     assert capsys.readouterr().err.count("the validation samples change at every read") == 1

@@ -1,8 +1,11 @@
 """torchvision's datasets with random images, for slow tests."""
 
+import random
+
 import numpy as np
 import torch
-from torchvision import datasets
+from torchvision import datasets, transforms
+from torchvision.transforms import InterpolationMode, v2
 
 
 def stock_dataset(transform, kind=datasets.CIFAR10, count=64, size=8, classes=3):
@@ -17,6 +20,38 @@ def stock_dataset(transform, kind=datasets.CIFAR10, count=64, size=8, classes=3)
     return dataset
 
 
+def resampled_dataset(seed):
+    """Return a dataset whose random chain of transforms resizes or rotates, among other things."""
+    draw = random.Random(seed)
+    package = draw.choice([transforms, v2])
+    kind = draw.choice([datasets.CIFAR10, datasets.MNIST])
+    steps = []
+    for _ in range(draw.randint(1, 2)):
+        fill = draw.choice([0, 255, (1, 2, 3) if kind is datasets.CIFAR10 else 7])
+        size = draw.choice([draw.randint(4, 20), (draw.randint(4, 20), draw.randint(4, 20))])
+        mode = draw.choice([InterpolationMode.BILINEAR, InterpolationMode.BICUBIC])
+        scale = draw.choice([(0.08, 1), (0.001, 0.1), (0.9, 1.5), (2, 3)])
+        ratio = draw.choice([(3 / 4, 4 / 3), (0.2, 5), (2, 3)])
+        resampling = [
+            package.Resize(size, mode),
+            package.RandomResizedCrop(size, scale, ratio, mode),
+            package.RandomRotation(draw.choice([15, 400, (90, 90), (0, 0)]), fill=fill),
+        ]
+        moving = [
+            package.Pad((1, 2), fill),
+            package.RandomCrop(6, 2, fill=fill),
+            package.RandomVerticalFlip(0.3),
+            package.RandomHorizontalFlip(),
+        ]
+        steps += draw.sample([draw.choice(resampling), *draw.sample(moving, 2)], 3)
+    # Only with these instructions does torchvision resize a tensor of bytes without floats.
+    resizes_bytes = package is v2 and torch.backends.cpu.get_cpu_capability().startswith("AVX")
+    rotates = any(isinstance(step, package.RandomRotation) for step in steps)
+    steps.insert(0 if resizes_bytes and not rotates else len(steps), package.PILToTensor())
+    steps += [package.ConvertImageDtype(torch.float32), package.Normalize([0.4], [0.3])]
+    return stock_dataset(package.Compose(steps), kind, size=draw.choice([8, 13]))
+
+
 class OneByOne(torch.utils.data.Dataset):
     """The same samples, which offbeat can only read one by one."""
 
@@ -29,3 +64,6 @@ class OneByOne(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         return self.dataset[index]
+
+    def __getitems__(self, indices):
+        return [self.dataset[index] for index in indices]

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.problems.samples import Gather
+from offbeat.util.devices import send
 
 from .steps import NotStock, settings_of, steps_of
 from .tables import Tables, tables_of
@@ -68,23 +69,25 @@ class StockReader:
         if labels.dtype != np.int64 or labels.shape != rows.shape:
             self.obstacle = "its targets are not 64-bit integers"
             return None
-        choice = np.stack([rows % count, tables.draw(len(rows), generator), labels], dtype=np.int64)
+        drawn = tables.draw(len(rows), generator)
+        choice = np.stack([rows % count, labels, *drawn], dtype=np.int64)
         return Gather(tables.batch, torch.from_numpy(choice))
 
     def _checked_tables(self, dataset: Any, steps: list[Any]) -> Tables:
+        is_for_cpu = torch.device(self._device).type == "cpu"
         try:
             with torch.random.fork_rng(devices=[]):
-                tables = tables_of(dataset.data, steps)
+                tables = tables_of(dataset.data, steps, is_for_cpu)
+                if not is_for_cpu:
+                    if tables.images.nbytes > self._max_bytes:
+                        raise NotStock("it is too large to keep on the device")
+                    tables = tables.to(self._device)
                 _require_same(tables, dataset)
         except NotStock:
             raise
         except Exception as error:  # Reading it sample by sample reports what is wrong.
             raise NotStock(f"its transforms cannot be tabulated: {error}") from error
-        if torch.device(self._device).type == "cpu":
-            return tables
-        if tables.images.nbytes > self._max_bytes:
-            raise NotStock("it is too large to keep on the device")
-        return tables.to(self._device)
+        return tables
 
 
 def _labels(targets: Any, rows: NDArray[Any]) -> NDArray[Any]:
@@ -94,14 +97,14 @@ def _labels(targets: Any, rows: NDArray[Any]) -> NDArray[Any]:
 
 
 def _require_same(tables: Tables, dataset: Any) -> None:
-    """Compare a few samples with torchvision's, since any release may draw in another way."""
+    """Compare a few samples with torchvision's, since any release or device may differ."""
     rows = np.linspace(0, len(tables.images) - 1, CHECKED_SAMPLES, dtype=np.int64)
     torch.default_generator.manual_seed(0)
     expected = torch.stack([dataset[row][0] for row in rows.tolist()])
     generator = torch.Generator().manual_seed(0)
-    choice = np.stack([rows, tables.draw(len(rows), generator), rows])
-    found, _ = tables.batch(torch.from_numpy(choice))
+    choice = np.stack([rows, rows, *tables.draw(len(rows), generator)])
+    found, _ = tables.batch(send(torch.from_numpy(choice), tables.images.device))
     forms = {(type(each), each.dtype, each.stride()) for each in (expected, found)}
     has_same_draws = generator.get_state().equal(torch.get_rng_state())
-    if not (len(forms) == 1 and expected.equal(found) and has_same_draws):
+    if not (len(forms) == 1 and found.equal(send(expected, found.device)) and has_same_draws):
         raise NotStock("its samples differ from those that its transforms should give")

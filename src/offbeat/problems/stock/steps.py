@@ -13,7 +13,9 @@ from offbeat.util.torch_private import has_global_module_hooks, has_module_hooks
 CONVERSIONS = ("ToTensor", "PILToTensor", "ToImage", "ToPureTensor", "ToDtype", "ConvertImageDtype")
 POINTWISE = (*CONVERSIONS, "Normalize")
 """The transforms that change each value on its own."""
-GEOMETRIC = ("Pad", "RandomCrop", "CenterCrop", "RandomHorizontalFlip")
+MOVING = ("Pad", "RandomCrop", "CenterCrop", "RandomHorizontalFlip", "RandomVerticalFlip")
+RESAMPLING = ("Resize", "RandomResizedCrop", "RandomRotation")
+_PILLOW_FILTERS = {0: "nearest", 2: "bilinear", 3: "bicubic"}
 _PACKAGES = ("torchvision.transforms", "torchvision.transforms.v2")
 _MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
@@ -33,7 +35,7 @@ def steps_of(dataset: Any) -> list[Any]:
     while pending:
         step = pending.pop()
         name = name_of(step)
-        if name not in ("Compose", *POINTWISE, *GEOMETRIC):
+        if name not in ("Compose", *POINTWISE, *MOVING, *RESAMPLING):
             raise NotStock(f"it has the transform {getattr(step, '__name__', type(step).__name__)}")
         if _has_added_code(step):
             raise NotStock(f"its transform {name} has a hook")
@@ -76,6 +78,12 @@ def name_of(step: object) -> str | None:
 
 def is_version_2(step: object) -> bool:
     return ".v2." in type(step).__module__
+
+
+def interpolation_of(step: Any) -> str:
+    """Return the name of a transform's interpolation, which may be an enum, a name or a number."""
+    value: Any = getattr(step.interpolation, "value", step.interpolation)
+    return _PILLOW_FILTERS.get(value) or str(value)
 
 
 def settings_of(step: object) -> object:

@@ -1,0 +1,64 @@
+"""torchvision's datasets in batches, on the stand-in device or on CUDA.
+
+`test_stand_in.py` runs these tests on the former. For the latter, pass this file to pytest.
+"""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+from torch.utils.data import default_collate
+from torchvision import transforms as T
+from torchvision.transforms import v2
+
+from offbeat.problems import DatasetSplit
+from offbeat.problems.seeding import GlobalRandomState
+from offbeat.training.graphs.capture import warm_up
+from offbeat.util.devices import send
+from tests.accelerators.lanes import DEVICE, assert_same, simulate
+from tests.support.layers import case, flattened
+from tests.support.stock_images import OneByOne, resampled_dataset, stock_dataset
+
+FIXED = T.Compose([T.ToTensor(), T.Normalize(0.4, 0.3)])
+
+
+def assert_same_batch(dataset, count):
+    split = DatasetSplit(dataset).to(DEVICE)
+    gather = split.gather(torch.arange(count), seed=3)
+    assert split.obstacle_to_batching() is None
+    choice = send(gather.choice, DEVICE)
+    warm_up(lambda: gather.function(choice), torch.device(DEVICE))  # This refuses any wait.
+    with GlobalRandomState(3).active():
+        expected = default_collate([dataset[row] for row in range(count)])
+    found = [tensor.cpu() for tensor in gather.function(choice)]
+    torch.testing.assert_close(found, expected, rtol=0, atol=0, check_stride=True)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_the_device_resizes_and_rotates_as_torchvision_does_on_the_cpu(seed):
+    assert_same_batch(resampled_dataset(seed), 32)
+
+
+@pytest.mark.parametrize("step", [T.Resize(224), T.RandomResizedCrop(24), T.RandomRotation(15)])
+def test_images_of_real_sizes(step):
+    assert_same_batch(stock_dataset(T.Compose([step, FIXED]), size=32), 64)
+
+
+def problem_of(train):
+    return replace(case(partial(flattened, features=192)), train=train, test=stock_dataset(FIXED))
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [T.RandomCrop(8, 2), T.RandomVerticalFlip(), T.RandomRotation(15), FIXED],
+        [T.Resize(12), T.RandomResizedCrop(8), T.RandomHorizontalFlip(), FIXED],
+        [v2.ToImage(), v2.RandomResizedCrop(8), v2.ToDtype(torch.float32, scale=True)],
+    ],
+)
+def test_a_graph_resizes_and_rotates(steps):
+    dataset = stock_dataset(T.Compose(steps))
+    run = simulate(problem_of(dataset))
+    assert (run.resolved["evaluator"], run.reasons["data"]) == ("graph", "transformed in batches")
+    assert_same(run, simulate(problem_of(OneByOne(dataset)), evaluator="serial"))
