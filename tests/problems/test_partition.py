@@ -1,5 +1,6 @@
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings
@@ -21,6 +22,7 @@ from offbeat.problems import (
     shard,
     top_up,
 )
+from offbeat.problems.minibatches import ReshuffledBatches
 from offbeat.problems.partition import even_parts
 from offbeat.testing import simulated, small_experiment
 from offbeat.training.experiment_setup import ExperimentSetup
@@ -395,6 +397,19 @@ def test_reshuffling_gives_every_epoch_new_disjoint_shards_with_equally_many_bat
     assert all(len(set().union(*epoch)) == 36 for epoch in epochs)
     assert set().union(*(epoch[0] for epoch in epochs)) == set(range(47))
     assert shards(0) == epochs[0]
+
+
+def test_reshuffling_draws_few_permutations_although_the_workers_drift_apart(monkeypatch):
+    generator, draws = np.random.default_rng, []
+    monkeypatch.setattr(np.random, "default_rng", lambda key: draws.append(key) or generator(key))
+    workers = [ReshuffledBatches(400, 40, 10, 7, rank) for rank in range(40)]
+    events = sorted(
+        (step * (1 + rank / 40), rank, step) for rank in range(40) for step in range(20)
+    )
+    for _, rank, step in events:
+        expected = generator([7, step, 1]).permutation(400)[10 * rank : 10 * rank + 10]
+        assert workers[rank].indices(step).tolist() == expected.tolist()
+    assert len(draws) <= 3 * 20
 
 
 def test_reshuffling_refuses_streams_and_full_batches():

@@ -4,8 +4,8 @@ That depends only on seeds and sizes, so a worker sees the same batches in every
 """
 
 import threading
-from functools import lru_cache
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -13,6 +13,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.problems.partition import _check_seed
+
+MAX_KEPT_BYTES = 256 << 20
+"""The memory for the permutations of the epochs that slower workers have yet to reach."""
 
 
 class Batches:
@@ -79,16 +82,37 @@ class ReshuffledBatches(Batches):
     def __init__(self, samples: int, workers: int, batch_size: int, seed: int, rank: int) -> None:
         share = samples // workers
         super().__init__(torch.arange(rank * share, (rank + 1) * share), batch_size, seed, rank)
-        self._total = samples
+        self._permutations = _shared.setdefault((samples, seed), _Permutations(samples, seed))
 
     def _order_of(self, epoch: int) -> NDArray[np.int64]:
-        seed, _ = self._key
-        return _permutation(self._total, seed, epoch)[self._shard]
+        return self._permutations.of(epoch)[self._shard].astype(np.int64)
 
 
-@lru_cache(maxsize=2)
-def _permutation(samples: int, seed: int, epoch: int) -> NDArray[np.int64]:
-    return np.random.default_rng([seed, epoch, 1]).permutation(samples)
+class _Permutations:
+    """The latest permutations of a run. It keeps more of them as its workers drift apart."""
+
+    def __init__(self, samples: int, seed: int) -> None:
+        self._samples = samples
+        self._seed = seed
+        self._kept: dict[int, NDArray[Any]] = {}
+        self._capacity = 2
+
+    def of(self, epoch: int) -> NDArray[Any]:
+        order = self._kept.pop(epoch, None)
+        if order is None:
+            order = np.random.default_rng([self._seed, epoch, 1]).permutation(self._samples)
+            order = order.astype(np.min_scalar_type(self._samples))
+            is_behind = epoch < max(self._kept, default=0)
+            if is_behind and self._capacity * order.nbytes < MAX_KEPT_BYTES:
+                self._capacity += 1
+        self._kept[epoch] = order
+        if len(self._kept) > self._capacity:
+            del self._kept[next(iter(self._kept))]  # The least recently used.
+        return order
+
+
+_shared = WeakValueDictionary[tuple[int, int], _Permutations]()
+"""By the number of samples and the seed. The workers of a run hold the values."""
 
 
 class _Shuffler(threading.local):
