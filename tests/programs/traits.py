@@ -31,6 +31,15 @@ class SlowerFirst(optim.SGD):
         super().__init__([{"params": [first], "lr": lr / 2}, {"params": rest}], lr=lr)
 
 
+class InnerAdam(optim.Optimizer):
+    def __init__(self, parameters, lr=0.01):
+        super().__init__(parameters, {"lr": lr})
+        self.adam = optim.Adam(self.param_groups, eps=1e-4)
+
+    def step(self):
+        self.adam.step()
+
+
 def numbered_groups(parameters, lr):
     return optim.SGD([{"params": [p], "index": i} for i, p in enumerate(parameters)], lr=lr)
 
@@ -61,6 +70,7 @@ OPTIMIZER_FUNCTIONS = {
     "groups": partial(groups_by_position, lr=0.03),
     "two": partial(two_optimizers, lr=0.01),
     "class_with_groups": partial(SlowerFirst, lr=0.03),
+    "inner": partial(InnerAdam, lr=0.003),
     "numbered": partial(numbered_groups, lr=0.03),
 }
 OPTIMIZERS = OPTIMIZER_CLASSES | OPTIMIZER_FUNCTIONS
@@ -199,7 +209,7 @@ TRAITS = {
     "full_batch": [False] * 9 + [True],
     "track": ["none", *TRACKS],
     "seed": [0, 1, 2],
-    "credential": [None, None, "wandb_api_key", "HUB_TOKEN", "dbPassword"],  # In its `args`.
+    "credential": [None, None, "wandb_key", "HUB_TOKEN", "dbPassword"],  # In its `args`.
     "callback": [None, "annealing", "meter", "stopping"],  # These two are for `continuing.py`.
     "mishap": [None, "kill", "training_mode", "closure", "negative_rate", "bad_batch"],
     "caller": ["generators", "no_grad", "inference_mode", "autocast", "float64", "threads"],

@@ -148,12 +148,18 @@ def capture_round(node: Node, *, with_optimizer: bool = True) -> Callable[[], Co
 
 def checksum(node: Node, *, with_optimizer: bool = True) -> int:
     """Return the CRC-32 of a node's state at any time. Values that cannot be saved are ignored."""
-    state = _state_with_rng(node, with_optimizer=with_optimizer)
+    state = _state_with_rng(node, with_optimizer=False)
     state = replace(state, outer=dict(sorted(state.outer.items())))
+    if with_optimizer and node._optimizer:
+        state = replace(state, optimizer=OptimizerState.of(node._optimizer, with_attributes=False))
     # Include the optimizer's numeric attributes, since its `state_dict` may omit counters.
     attributes = vars(node._optimizer.inner) if with_optimizer and node._optimizer else {}
-    numbers = {name: x for name, x in attributes.items() if type(x) in (int, float, Tensor)}
+    numbers = {name: x for name, x in attributes.items() if _is_numeric(x)}
     return _crc((state, sorted(numbers.items())))
+
+
+def _is_numeric(value: Any) -> bool:
+    return type(value) in (int, float) or (type(value) is Tensor and value.layout is torch.strided)
 
 
 def method_checksum(node: Node) -> int:

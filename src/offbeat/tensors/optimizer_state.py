@@ -43,22 +43,34 @@ class OptimizerState:
     """The current learning rate factor, such as a schedule's."""
 
     @classmethod
-    def of(cls, optimizer: ParameterOptimizer) -> OptimizerState:
+    def of(cls, optimizer: ParameterOptimizer, *, with_attributes: bool = True) -> OptimizerState:
+        """Capture an optimizer. Without its attributes, the result only suits a checksum.
+
+        Raises:
+            CaptureError: if a part of its state cannot be saved.
+        """
         if isinstance(optimizer, ExternalOptimizer):
             return optimizer.capture()
         inner = optimizer.inner
-        if optimizer.has_extra_state:
+        if optimizer.attributes is None and optimizer.has_extra_state:
             raise CaptureError(
                 f"{type(inner).__name__} has state not tied to a parameter, which cannot be saved"
             )
         groups = [{k: v for k, v in g.items() if k != "params"} for g in inner.param_groups]
-        return cls(
+        state = cls(
             groups=tuple(groups),
             buffers=optimizer.states(),
             own=inner.state_dict() if type(inner).state_dict is not Optimizer.state_dict else None,
             base_rates=tuple(optimizer._base_rates),
             scale=optimizer._scale,
         )
+        attributes = (
+            optimizer.attributes.save() if with_attributes and optimizer.attributes else None
+        )
+        if attributes is None:
+            return state
+        state = replace(state, buffers=(None,) * len(state.buffers))  # The attributes have them.
+        return UserOptimizerState(**vars(state), attributes=attributes)
 
     def restore(self, optimizer: ParameterOptimizer) -> None:
         """Load this state into `optimizer`.
@@ -76,16 +88,34 @@ class OptimizerState:
                 f"the saved optimizer state has {len(self.groups)} groups and {len(self.buffers)} "
                 f"parameters; expected {len(inner.param_groups)} and {len(current)}"
             )
-        if self.own is not None:
-            inner.load_state_dict(self.own)
-        else:
-            # `load_state_dict` would cast every state tensor to the parameter's dtype.
-            optimizer.load_states(self.buffers)
+        self._load(optimizer)
         for group, saved in zip(inner.param_groups, self.groups, strict=True):
             group.update(saved)
         optimizer._base_rates = list(self.base_rates)
         optimizer._scale = self.scale
         optimizer.has_stepped = True
+
+    def _load(self, optimizer: ParameterOptimizer) -> None:
+        if self.own is not None:
+            optimizer.inner.load_state_dict(self.own)
+        else:
+            # `load_state_dict` would cast every state tensor to the parameter's dtype.
+            optimizer.load_states(self.buffers)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class UserOptimizerState(OptimizerState):
+    """The state of an optimizer class of the user's, which may keep it in any attribute."""
+
+    attributes: Any
+    """The result of `SavedAttributes.save`."""
+
+    def _load(self, optimizer: ParameterOptimizer) -> None:
+        if optimizer.attributes is None:
+            raise CaptureError(f"the saved state is not that of {type(optimizer.inner).__name__}")
+        if self.own is not None:
+            optimizer.inner.load_state_dict(self.own)
+        optimizer.attributes.load(self.attributes)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -12,8 +12,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from ..experiments.experiment import Experiment
 from ..optim.combined import Combined
 from ..optim.delayed import Delayed, NormalDelay
+from ..python_state.optimizers import OptimizerAttributes, users_optimizers
 from ..schedule import SCHEDULER_ADVICE
-from ..tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
+from ..tensors.flat_optimizer import ATTRIBUTES_KEY, UNUSABLE_OPTIMIZERS
 from ..tensors.parameters import Layout
 from ..util.callers import OWN_OPTIMIZERS, set_context_var
 from ..util.signatures import signature_of
@@ -61,8 +62,12 @@ def make_optimizer(
         raise ValueError("the optimizer factory must use the parameters that are passed to it")
     if experiment.delay_std:
         delay = NormalDelay(mean=experiment.delay, std=experiment.delay_std)
-        return Delayed(optimizer, delay, seed=experiment.seed)
-    return Delayed(optimizer, experiment.delay) if experiment.delay else optimizer
+        optimizer = Delayed(optimizer, delay, seed=experiment.seed)
+    elif experiment.delay:
+        optimizer = Delayed(optimizer, experiment.delay)
+    if users := users_optimizers(optimizer):
+        vars(optimizer)[ATTRIBUTES_KEY] = OptimizerAttributes(users)
+    return optimizer
 
 
 def _set_attributes(parameters: Mapping[str, Tensor], attributes: Attributes) -> None:
