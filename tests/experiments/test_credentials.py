@@ -21,7 +21,7 @@ from offbeat.methods import AsyncSGD
 from offbeat.problems import Supervised
 from offbeat.textio import yaml12
 from offbeat.util.callers import set_context_var
-from offbeat.util.credentials import EXACT_NAMES, PLACEHOLDER
+from offbeat.util.credentials import EXACT_NAMES, HIDES_ARGUMENTS, PLACEHOLDER
 
 MARK = "madeUp"
 TOKEN, NEW_TOKEN = f"hf_{MARK}ForThisTest", f"hf_{MARK}ForAnotherDay"
@@ -278,11 +278,11 @@ def test_a_sweep_that_saved_a_usual_name_continues_and_stops_showing_it():
     args = SimpleNamespace(wandb_api_key=TOKEN, hf_token=TOKEN, HUB_TOKEN=TOKEN)
     factory = partial(from_pretrained, "net", TOKEN, args=args, db_password=TOKEN)
     problem = replace(problem_of(), model_factory=factory)
-    with set_context_var(EXACT_NAMES):
+    with set_context_var(EXACT_NAMES), set_context_var(HIDES_ARGUMENTS, False):
         offbeat.run_sweep(AsyncSGD(), problem, {"seed": [0]}, "shared earlier", **SMALL)
     manifest = Path("shared earlier/sweep.yaml")
     saved = yaml12.load(manifest.read_text())
-    del saved["inputs"]["exact_names"]
+    del saved["inputs"]["exact_names"], saved["inputs"]["hides_arguments"]
     manifest.write_text(yaml12.dump(saved))
     assert TOKEN in manifest.read_text()
     files = written_files("shared earlier")
@@ -290,6 +290,25 @@ def test_a_sweep_that_saved_a_usual_name_continues_and_stops_showing_it():
     assert files.items() < written_files("shared earlier").items()
     assert TOKEN not in manifest.read_text()
     print(offbeat.compare_runs(rows))
+
+
+def test_a_sweep_that_saved_arguments_continues_and_a_new_key_among_them_is_no_edit():
+    def sweep(key, directory, seeds):
+        args = SimpleNamespace(wandb_key=key, argv=["--api_key", key])
+        factory = partial(from_pretrained, "net", TOKEN, args=args, argv=[f"--api-key={key}"])
+        problem = replace(problem_of(), model_factory=factory)
+        offbeat.run_sweep(AsyncSGD(), problem, {"seed": seeds}, directory, **SMALL)
+        return Path(directory, "sweep.yaml")
+
+    with set_context_var(HIDES_ARGUMENTS, False):
+        manifest = sweep("first-key", "shared earlier", [0])
+    saved = yaml12.load(manifest.read_text())
+    del saved["inputs"]["hides_arguments"]
+    manifest.write_text(yaml12.dump(saved))
+    assert "first-key" in manifest.read_text()
+    assert "first-key" not in sweep("first-key", "shared earlier", [0, 1]).read_text()
+    sweep("first-key", "new", [0])
+    assert "second-key" not in sweep("second-key", "new", [0, 1]).read_text()
 
 
 SCRIPT = """

@@ -1,6 +1,8 @@
 """A resumed run has what its callbacks set and remember, or names those that it cannot restore."""
 
 import dataclasses
+from argparse import Namespace
+from collections import Counter, namedtuple
 from functools import partial
 from types import SimpleNamespace
 
@@ -18,6 +20,7 @@ from offbeat.testing.resumption import is_same_run
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 DATA = Split(X, X[:, :2].argmax(1))
 NOT_RESTORED = "were not restored"
+Login = namedtuple("Login", ["user", "password"])
 
 
 @pytest.fixture(autouse=True)
@@ -155,7 +158,38 @@ def test_other_callbacks_are_named_once_and_left_alone(saving, capsys):
     assert "Best.keep, log were" in note
     assert capsys.readouterr().err.count(NOT_RESTORED) == 1
     train(4, track=["lr", Unstorable().keep], progress=log, **saving)
-    assert "had already finished, and the variables of" in capsys.readouterr().err
+    printed = capsys.readouterr().err
+    assert "had already finished, and the variables of" in printed
+    assert printed.count(NOT_RESTORED) == 1
+
+
+class Tracker:
+    def __init__(self, key):
+        self.wandb_api_key = key
+        self.args = Namespace(wandb_key=key, argv=["--hf-token", key], tags=("a", "b"))
+        self.login = Login(user="me", password=key)
+        self.url = f"https://me:{key}@tracker.example"
+        self.epochs = Counter()
+
+    def __call__(self, row):
+        self.epochs[row.epoch] += 1
+
+    def state_dict(self):
+        return vars(self) | {"args": vars(self.args)}
+
+    def load_state_dict(self, state):
+        vars(self).update(state, args=Namespace(**state["args"]))
+
+
+def test_the_credentials_of_a_callback_are_not_saved_and_it_keeps_its_own(saving, tmp_path):
+    train(1, progress=Tracker("first-made-up-key"), **saving)
+    for _ in range(2):  # It continues, and is then loaded.
+        tracker = Tracker("second-made-up-key")
+        train(2, progress=tracker, **saving)
+        assert vars(tracker) == vars(Tracker("second-made-up-key")) | {"epochs": tracker.epochs}
+        assert tracker.epochs == Counter([0, 1, 2])
+        files = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
+        assert not any(b"made-up-key" in content for content in files)
 
 
 def test_a_progress_bar_gets_no_note(saving):

@@ -118,3 +118,18 @@ def test_a_label_hides_arguments_by_their_names():
     value = partial(load, "net", "a, b", token=TOKEN, headers={"api_key": "c d"})
     expected = "load(net, *, token=*, headers={api_key: *})".replace("*", PLACEHOLDER)
     assert label(value, positional=True) == expected
+
+
+@pytest.mark.parametrize("form", [list, tuple, repr, label])
+def test_the_value_of_an_option_is_hidden_in_a_list_of_arguments(form, monkeypatch):
+    def arguments(key):
+        others = ["--use_auth_token", "--lr", "0.1", "--secret", "true", "--token", "x"]
+        return ["train.py", "--wandb_key", key, f"--db.password={key}", "-api-key", key, *others]
+
+    hidden = hide_credentials(form(arguments(TOKEN)))
+    assert TOKEN not in str(hidden)
+    assert hidden == form(arguments(PLACEHOLDER))
+    for name in ("WANDB_KEY", "PASSWORD", "API_KEY"):
+        monkeypatch.setenv(name, "new")
+    if form is not label:
+        assert restore_credentials(hidden) == form(arguments("new"))

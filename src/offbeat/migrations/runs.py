@@ -63,7 +63,7 @@ def _complete(run: SavedRun) -> None:
 
 
 def _hide_credentials(run: SavedRun) -> None:
-    """Up to release 0.20, some were in the settings, a script's arguments and text on those."""
+    """Up to release 0.21, some were in the settings, a script's arguments and text on those."""
     run.record.update(hide_credentials(run.record))
     problem = run.config.get("problem")
     if isinstance(problem, dict):
@@ -96,4 +96,4 @@ def _dtype_of_script(model: Path) -> str:
     return str(load_file(model)["none"].dtype) if model.exists() else "torch.float32"
 
 
-RUN = Format(version=3, steps={2: _complete, 3: _hide_credentials})
+RUN = Format(version=4, steps={2: _complete, 4: _hide_credentials})

@@ -1,14 +1,16 @@
 """Keep passwords and access tokens out of everything that is saved or printed.
 
 A credential is the password or token in a URL, or text under a name that ends in one of `NAMES`.
-It is replaced by `PLACEHOLDER`, and restored from the environment when an experiment is rebuilt.
+In a list of arguments, an option is the name of the next item.
+
+A credential is replaced by `PLACEHOLDER`, and restored from the environment to rebuild a run.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import fields
@@ -20,12 +22,14 @@ from .signatures import signature_of
 
 NAMES = (
     *("token", "hf_token", "access_token", "auth_token", "authorization"),
-    *("api_key", "access_key", "account_key", "private_key", "secret_key"),
+    *("api_key", "access_key", "account_key", "private_key", "secret_key", "wandb_key"),
     *("password", "passwd", "secret"),
 )
 """The last words of a credential's name, in any case and with or without separators."""
 EXACT_NAMES = ContextVar("exact_names", default=False)
 """Whether to follow a narrower rule, to repeat the checksums of a record that was saved with it."""
+HIDES_ARGUMENTS = ContextVar("hides_arguments", default=True)
+"""Unset for a record whose checksums hide neither lists of arguments nor `wandb_key`."""
 _EXACT_NAMES = (
     *("token", "hf_token", "access_token", "auth_token", "use_auth_token"),
     *("api_key", "password", "secret"),
@@ -33,6 +37,7 @@ _EXACT_NAMES = (
 PLACEHOLDER = "<credential>"
 MIN_TOKEN_LENGTH = 16
 """A shorter `token`, or one in brackets, such as "<|begin_of_text|>", is an ordinary setting."""
+_SWITCHES = ("true", "false")
 _MIN_SEARCHED_LENGTH = 6
 """A shorter credential would match ordinary words of a message."""
 
@@ -64,6 +69,14 @@ _NAMED_TEXT = re.compile(
     re.VERBOSE,
 )
 """Text under a name in a `repr`, a call, a mapping or a URL's query. It may lack quotes."""
+_ARGUMENT = re.compile(
+    rf"""
+    (?:^|['"]) --? (?:\w+\.)* (?P<name>[\w-]*?{_ENDING}) (?: = | ['"] , \s* ['"] )
+    (?! -- | (?i:true|false) (?:['"]|$) ) (?P<value> [^'"\s]+ )
+    """,
+    re.VERBOSE,
+)
+"""An argument such as `--api_key=TEXT`, or an option and its value in the `repr` of a list."""
 _OPTION = re.compile(r"(?P<start>(?:--set=)?-{0,2}(?P<name>[\w.+-]+)=)(?P<value>.*)", re.DOTALL)
 
 _Change = Callable[[str, str], str]
@@ -80,7 +93,7 @@ def is_credential(name: object, value: object) -> bool:
     if ending and ending[0].lower() == "token":
         is_bracketed = value[0] in "<[" and value[-1] in ">]"
         return value == PLACEHOLDER or (len(value) >= MIN_TOKEN_LENGTH and not is_bracketed)
-    return ending is not None
+    return ending is not None and (HIDES_ARGUMENTS.get() or "wandb" not in ending[0].lower())
 
 
 def _has_exact_name(name: str, value: str) -> bool:
@@ -113,6 +126,15 @@ def hide_positional(function: Callable[..., Any], arguments: Sequence[Any]) -> t
         with suppress(TypeError, ValueError):  # A built-in function may have no signature.
             names = dict(enumerate(signature_of(function).bind_partial(*arguments).arguments))
     return tuple(hide_named(names.get(k), argument) for k, argument in enumerate(arguments))
+
+
+def hide_arguments(items: Sequence[Any]) -> Sequence[Any]:
+    """Hide the credentials of a list of arguments, such as `sys.argv`. Leave any other list."""
+    has_options = any(isinstance(item, str) and item.startswith("-") for item in items)
+    if has_options and HIDES_ARGUMENTS.get():
+        named = zip(_argument_names(items), items, strict=True)
+        return [_change_all(x, _placeholder, name) if type(x) is str else x for name, x in named]
+    return items
 
 
 def hide_url_passwords(text: str) -> str:
@@ -149,7 +171,7 @@ def hide_in_command(words: Iterable[str]) -> list[str]:
 
 
 def _hide_option(name: str, text: str) -> str:
-    is_switch = text.lower() in ("true", "false")
+    is_switch = text.lower() in _SWITCHES
     return text if is_switch else hide_named(name.lstrip("-+").replace("-", "_"), text)
 
 
@@ -224,8 +246,19 @@ def _change_all(data: Any, change: _Change, name: object = None) -> Any:
     if isinstance(data, dict):
         return {key: _change_all(value, change, key) for key, value in data.items()}
     if type(data) in (list, tuple):
-        return type(data)(_change_all(item, change) for item in data)
+        named = zip(_argument_names(data), data, strict=True)
+        return type(data)(_change_all(item, change, option) for option, item in named)
     return _change_text(data, change) if isinstance(data, str) else data
+
+
+def _argument_names(items: Sequence[Any]) -> Iterator[str | None]:
+    """Yield the option whose value each item is, or None."""
+    previous = ""
+    for item in items:
+        word = item if isinstance(item, str) and HIDES_ARGUMENTS.get() else ""
+        is_value = previous.startswith("-") and "=" not in previous and not word.startswith("--")
+        yield previous.lstrip("-") if is_value and word.lower() not in _SWITCHES else None
+        previous = word
 
 
 def _change_text(text: str, change: _Change) -> str:
@@ -235,6 +268,8 @@ def _change_text(text: str, change: _Change) -> str:
             return match[0]
         return _with_value(match, change(match["name"], match["value"]))
 
+    if HIDES_ARGUMENTS.get():
+        text = _ARGUMENT.sub(change_named, text)
     return _NAMED_TEXT.sub(change_named, _change_passwords(text, change))
 
 

@@ -11,7 +11,13 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from .credentials import hide_credentials, hide_named, hide_positional, with_field_names
+from .credentials import (
+    hide_arguments,
+    hide_credentials,
+    hide_named,
+    hide_positional,
+    with_field_names,
+)
 
 _MAX_NAME_BYTES = 249
 """File systems allow 255 bytes, and a folder has the prefix ".part-" while it is written."""
@@ -46,7 +52,7 @@ def label(
         return f"{value:g}"
     value = with_field_names(value)
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(text, value))}]"
+        return f"[{', '.join(map(text, hide_arguments(value)))}]"
     if isinstance(value, set | frozenset):
         # Sorted, because set order differs between processes.
         return f"{{{', '.join(sorted(map(text, value)))}}}"
