@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 import torch
-from torch.utils.data import default_collate
+from torch.utils.data import Subset, default_collate
 from torchvision import transforms as T
 from torchvision.transforms import v2
 
@@ -18,7 +18,13 @@ from offbeat.training.graphs.capture import warm_up
 from offbeat.util.devices import send
 from tests.accelerators.lanes import DEVICE, assert_same, simulate
 from tests.support.layers import case, flattened
-from tests.support.stock_images import OneByOne, resampled_dataset, stock_dataset
+from tests.support.stock_images import (
+    OneByOne,
+    Partition,
+    WithTransform,
+    resampled_dataset,
+    stock_dataset,
+)
 
 FIXED = T.Compose([T.ToTensor(), T.Normalize(0.4, 0.3)])
 
@@ -62,3 +68,21 @@ def test_a_graph_resizes_and_rotates(steps):
     run = simulate(problem_of(dataset))
     assert (run.resolved["evaluator"], run.reasons["data"]) == ("graph", "transformed in batches")
     assert_same(run, simulate(problem_of(OneByOne(dataset)), evaluator="serial"))
+
+
+def test_a_graph_gathers_through_wrappers_that_a_callback_edits():
+    def trained(wrap, evaluator):
+        partition = Partition(Subset(stock_dataset(None), range(60)), list(range(48)))
+        dataset = WithTransform(partition, T.Compose([T.RandomResizedCrop(8), FIXED]))
+
+        def edit(row):
+            if row.samples == 48:
+                partition.rows = list(range(59, 11, -1))
+            if row.samples == 96:
+                dataset.transform = T.Compose([T.RandomRotation(30), FIXED])
+
+        return simulate(problem_of(wrap(dataset)), gradients=32, evaluator=evaluator, progress=edit)
+
+    run = trained(lambda dataset: dataset, "auto")
+    assert (run.resolved["evaluator"], run.reasons["data"]) == ("graph", "transformed in batches")
+    assert_same(run, trained(OneByOne, "serial"))

@@ -100,6 +100,30 @@ def test_held_out_images_get_the_test_transform_and_the_dataset_keeps_its_own(pr
     assert "augmented" not in str(offbeat.simulate(experiment).notes)
 
 
+@pytest.mark.parametrize("test_is_wrapped", [False, True])
+@pytest.mark.parametrize("noise_is_inside", [False, True])
+def test_held_out_images_of_a_wrapper_get_the_test_transform(noise_is_inside, test_is_wrapped):
+    from torchvision.transforms import Compose, ToTensor
+
+    from tests.support.stock_images import Partition, WithTransform, stock_dataset
+
+    raw = Subset(stock_dataset(None, count=80), range(70))
+    train = WithTransform(raw, Compose([ToTensor(), noise]))
+    if noise_is_inside:
+        train = WithTransform(images(noise), torch.sqrt)
+    test = WithTransform(raw, ToTensor()) if test_is_wrapped else images()
+    problem = problem_of(Partition(train, range(60, 0, -1)), test)
+    experiment = experiment_of(problem)
+    data = experiment.problem.data()
+    assert experiment.data_version == 6
+    assert is_clean(data.validation)
+    assert not is_clean(data.train)
+    assert data.validation.to("cpu").obstacle_to_batching() is None
+    earlier = experiment_of(problem, data_version=5).problem.data().validation
+    assert not is_clean(earlier)
+    assert earlier.labels().equal(data.validation.labels())
+
+
 def test_a_transform_is_random_if_it_draws_or_varies_and_its_generator_does_not_advance():
     own = OwnNoise()
     state = torch.get_rng_state(), random.getstate(), own.generator.getstate()

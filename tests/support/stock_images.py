@@ -67,3 +67,32 @@ class OneByOne(torch.utils.data.Dataset):
 
     def __getitems__(self, indices):
         return [self.dataset[index] for index in indices]
+
+
+class Partition:
+    """Selects samples, without being a `Subset`."""
+
+    def __init__(self, source, rows):
+        self.source = source
+        self.rows = rows
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return self.source[self.rows[index]]
+
+
+class WithTransform(torch.utils.data.Dataset):
+    """Gives a subset a transform of its own."""
+
+    def __init__(self, source, transform=None):
+        self.source = source
+        self.transform = transform
+
+    def __len__(self):
+        return len(self.source)
+
+    def __getitem__(self, index):
+        image, label = self.source[index]
+        return (self.transform(image) if self.transform else image), label

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -10,19 +12,23 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.problems.samples import Gather
+from offbeat.problems.wrappers import Unwrapped, unwrap
 from offbeat.util.devices import send
 
 from .steps import NotStock, settings_of, steps_of
 from .tables import Tables, tables_of
 
 CHECKED_SAMPLES = 16
+Chooser = Callable[[NDArray[Any], torch.Generator], Gather | None]
+"""Chooses the samples at some indices. It returns None, without a draw, if they must be read
+singly, and raises IndexError if one does not exist."""
 
 
 class StockReader:
     """Makes the batches of one dataset on a device, which holds up to `max_bytes` of images.
 
-    The transforms and the labels are read from the dataset for every batch. On the CPU, so are the
-    pixels.
+    The wrappers and transforms are read for every `chooser`, and the indices and labels for every
+    batch. On the CPU, so are the pixels.
     """
 
     def __init__(self, device: str, max_bytes: int) -> None:
@@ -38,51 +44,49 @@ class StockReader:
     def __reduce__(self) -> tuple[Any, ...]:
         return StockReader, (self._device, self._max_bytes)
 
-    def refresh(self, dataset: Any) -> Tables | None:
-        """Return the tables of the dataset as it is now, or else set `obstacle`."""
+    def chooser(self, dataset: Any) -> Chooser | None:
+        """Return a function that chooses samples of the dataset as it is now, or set `obstacle`."""
+        inner = unwrap(dataset)
         try:
-            steps = steps_of(dataset)
+            steps = steps_of(inner)
             settings = torch.get_default_dtype(), [settings_of(step) for step in steps]
-            if dataset.data is not self._data or settings != self._settings:
-                self._data = dataset.data
+            if inner.dataset.data is not self._data or settings != self._settings:
+                self._data = inner.dataset.data
                 self._settings = settings
                 self.tables = None  # If the next line fails, it is not tried again.
-                self.tables = self._checked_tables(dataset, steps)
+                self.tables = self._checked_tables(dataset, inner, steps)
         except NotStock as error:
             self.obstacle = str(error)
             return None
-        return self.tables
+        return None if self.tables is None else partial(self._choose, inner, self.tables)
 
-    def gather(self, dataset: Any, rows: NDArray[Any], generator: torch.Generator) -> Gather | None:
-        """Choose the samples in `rows`. Return None, without a draw, if they must be read singly.
-
-        Raises:
-            IndexError: if a row does not exist.
-        """
-        tables = self.refresh(dataset)
-        if tables is None or rows.ndim != 1:
+    def _choose(
+        self, inner: Unwrapped, tables: Tables, indices: NDArray[Any], generator: torch.Generator
+    ) -> Gather | None:
+        rows = inner.rows_of(indices)
+        if rows.ndim != 1:
             return None
         count = len(tables.images)
         if rows.min() < -count or rows.max() >= count:  # On a GPU, this would end the process.
             raise IndexError("index out of range")
-        labels = _labels(dataset.targets, rows)
+        labels = _labels(inner.dataset.targets, rows)
         if labels.dtype != np.int64 or labels.shape != rows.shape:
             self.obstacle = "its targets are not 64-bit integers"
             return None
         drawn = tables.draw(len(rows), generator)
-        choice = np.stack([rows % count, labels, *drawn], dtype=np.int64)
+        choice = np.array([rows % count, labels, *drawn], dtype=np.int64)
         return Gather(tables.batch, torch.from_numpy(choice))
 
-    def _checked_tables(self, dataset: Any, steps: list[Any]) -> Tables:
+    def _checked_tables(self, dataset: Any, inner: Unwrapped, steps: list[Any]) -> Tables:
         is_for_cpu = torch.device(self._device).type == "cpu"
         try:
             with torch.random.fork_rng(devices=[]):
-                tables = tables_of(dataset.data, steps, is_for_cpu)
+                tables = tables_of(inner.dataset.data, steps, is_for_cpu)
                 if not is_for_cpu:
                     if tables.images.nbytes > self._max_bytes:
                         raise NotStock("it is too large to keep on the device")
                     tables = tables.to(self._device)
-                _require_same(tables, dataset)
+                _require_same(tables, dataset, inner)
         except NotStock:
             raise
         except Exception as error:  # Reading it sample by sample reports what is wrong.
@@ -96,11 +100,12 @@ def _labels(targets: Any, rows: NDArray[Any]) -> NDArray[Any]:
     return np.array([targets[row] for row in rows.tolist()])
 
 
-def _require_same(tables: Tables, dataset: Any) -> None:
+def _require_same(tables: Tables, dataset: Any, inner: Unwrapped) -> None:
     """Compare a few samples with torchvision's, since any release or device may differ."""
-    rows = np.linspace(0, len(tables.images) - 1, CHECKED_SAMPLES, dtype=np.int64)
+    indices = np.linspace(0, len(dataset) - 1, CHECKED_SAMPLES, dtype=np.int64)
     torch.default_generator.manual_seed(0)
-    expected = torch.stack([dataset[row][0] for row in rows.tolist()])
+    expected = torch.stack([dataset[index][0] for index in indices.tolist()])
+    rows = inner.rows_of(indices) % len(tables.images)
     generator = torch.Generator().manual_seed(0)
     choice = np.stack([rows, rows, *tables.draw(len(rows), generator)])
     found, _ = tables.batch(send(torch.from_numpy(choice), tables.images.device))

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from offbeat.problems.wrappers import Unwrapped
 from offbeat.util.torch_private import has_global_module_hooks, has_module_hooks
 
 CONVERSIONS = ("ToTensor", "PILToTensor", "ToImage", "ToPureTensor", "ToDtype", "ConvertImageDtype")
@@ -24,14 +25,17 @@ class NotStock(Exception):
     """Its message says why a dataset is read sample by sample."""
 
 
-def steps_of(dataset: Any) -> list[Any]:
+def steps_of(inner: Unwrapped) -> list[Any]:
     """Return a dataset's transforms in order, or raise `NotStock` if it runs any other code."""
+    dataset = inner.dataset
     if not _reads_like_torchvision(dataset):
         raise NotStock("it does not read its samples as torchvision's CIFAR10 or MNIST does")
     if dataset.target_transform is not None:
         raise NotStock("it has a target_transform")
     steps: list[Any] = []
-    pending: list[Any] = [dataset.transform]
+    pending = list(reversed(inner.transforms))
+    if dataset.transform is not None:
+        pending.append(dataset.transform)
     while pending:
         step = pending.pop()
         name = name_of(step)
