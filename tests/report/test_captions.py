@@ -22,20 +22,17 @@ SHARED = {
     [
         ([AsyncSGD(), LocalSGD(local_steps=2)], None, ""),
         ([AsyncSGD(), LocalSGD()], {"method.local_steps": [1, 2]}, ""),
-        ({"LocalSGD": LocalSGD(local_steps=2)}, None, "Method: LocalSGD(local_steps=2). "),
+        ({"LocalSGD": LocalSGD(local_steps=2)}, None, ""),
         (
             {"Sync": AllReduceSGD(), "AsyncSGD": AsyncSGD(), "Local": LocalSGD(local_steps=2)},
             {"delay": [0, 1]},
-            "Methods: Sync is AllReduceSGD, Local is LocalSGD(local_steps=2). ",
+            "",
         ),
-        (
-            {"AsyncSGD": AsyncSGD(), "Local": LocalSGD()},
-            {"method.local_steps": [1, 2]},
-            "Methods: Local is LocalSGD. ",
-        ),
+        ({"Mine": LocalSGD()}, {"method.local_steps": [1, 2]}, ""),
+        ({"Often": LocalSGD(local_steps=2), "Rarely": LocalSGD()}, None, "Method: LocalSGD. "),
     ],
 )
-def test_a_caption_gives_the_method_behind_a_custom_name(methods, varying, start):
+def test_a_caption_does_not_spell_out_a_named_method(methods, varying, start):
     result = offbeat.compare_methods(methods, varying=varying, seeds=[0], **SHARED)
     for table in (result.table(), rankings(result)[0].table.table()):
         assert table.note.startswith(f"{start}Problem: ")

@@ -10,10 +10,11 @@ from ..experiments.description import Description
 from ..results.reading.rankings import Ranking
 from ..runs.setting_text import component_text
 from ..sweep import Rows
+from ..util.long_lists import ShortLists
 
 _COMPONENTS = ("method", "problem", "partition", "optimizer", "schedule")
 _MAX_CHARS = 800
-"""An argument may be a long list, and a table cannot continue a row on the next page."""
+"""An argument may be a long text, and a table cannot continue a row on the next page."""
 
 
 def setup_of_runs(by_problem: Iterable[Ranking]) -> dict[str, Table]:
@@ -33,11 +34,10 @@ def setup_of_sweep(sweep: Rows) -> dict[str, Table]:
 
 
 def _tables(runs: Mapping[str, Iterable[Description]], swept: Collection[str]) -> dict[str, Table]:
-    rows = [
-        [name.capitalize(), textwrap.shorten(text, _MAX_CHARS)]
-        for name in runs
-        for text in dict.fromkeys(component_text(run, name, swept) for run in runs[name])
-        if text
-    ]
+    rows: list[list[str]] = []
+    for name in runs:
+        texts = dict.fromkeys(component_text(run, name, swept) for run in runs[name])
+        shown = map(ShortLists(texts), filter(None, texts))
+        rows += ([name.capitalize(), textwrap.shorten(text, _MAX_CHARS)] for text in shown)
     note = f"Arguments that {'were swept or ' if swept else ''}have their defaults are omitted."
     return {"setup": Table("Set-up", ["component", "value"], rows, note)} if rows else {}

@@ -22,6 +22,7 @@ from ..experiments.config_diff import (
 )
 from ..experiments.description import config_label, default_of
 from ..util.labels import label
+from ..util.long_lists import ShortLists
 from .edits import ORDER_NOTE, comparable_settings, split_at_edits, stage_names
 from .outcome import History
 
@@ -242,7 +243,9 @@ def _name_groups(
     elif all(any(map(_is_class_label, varied.values())) for varied in values):
         # The groups share a method and differ in a class, so "Ring" and "Complete" are enough.
         names = [_join_name("", varied) for varied in values]
-    return _append_script_arguments(names, flats), values
+    short = ShortLists(text for k, name in enumerate(names) for text in (name, *values[k].values()))
+    values = [{name: short(text) for name, text in varied.items()} for varied in values]
+    return _append_script_arguments(list(map(short, names)), flats), values
 
 
 def _join_name(first: str, values: Mapping[str, str]) -> str:

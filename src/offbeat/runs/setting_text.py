@@ -23,7 +23,7 @@ from ..experiments.description import (
     config_name,
 )
 from ..util.credentials import hide_credentials
-from ..util.notices import join_names
+from ..util.long_lists import ShortLists
 from .naming import LR_SETTING, value_label, without_replaced
 
 _LIMITS = {
@@ -130,7 +130,7 @@ def setup_text(
         if not name.startswith(("problem.", "method.", "budget.", "cluster.")):
             parts.pop(name.partition(".")[0], None)
     prose = {name: " or ".join(filter(None, dict.fromkeys(texts))) for name, texts in parts.items()}
-    return " ".join(f"{name.capitalize()}: {text}." for name, text in prose.items() if text)
+    return _short(" ".join(f"{name.capitalize()}: {text}." for name, text in prose.items() if text))
 
 
 def _problem_texts(runs: Sequence[Description], swept: Collection[str]) -> list[str]:
@@ -173,29 +173,33 @@ def training_text(runs: Sequence[Description], swept: Collection[str] = ()) -> s
         ("Batch size per worker", "problem.batch_size"): [str(size) for size in sizes if size],
         ("Schedule", "schedule"): [component_text(run, "schedule", replaced) for run in runs],
     }
-    return " ".join(
+    sentences = (
         f"{title}: {' or '.join(dict.fromkeys(texts))}."
         for (title, name), texts in parts.items()
         if any(texts) and name not in swept
     )
+    return _short(" ".join(sentences))
+
+
+def _short(text: str) -> str:
+    return ShortLists([text])(text)
 
 
 def methods_text(rows: Sequence[tuple[str, Description, Collection[str]]]) -> str:
-    """Name the method of each row whose name does not show it, or return "".
+    """Name the method that rows share if their names are of something else, or return "".
 
     A row is given by its name, one of its runs, and the settings that are shown elsewhere.
     """
-    named = [
-        (name, without_replaced("method", run.label, [*shown, *_settings_in(name, run)]))
-        for name, run, shown in rows
-        if not run.is_script
-    ]
-    hidden = [(name, text) for name, text in dict.fromkeys(named) if not name.startswith(text)]
-    if not hidden:
+    rows = [row for row in rows if not row[1].is_script]
+    classes = {run.method for _, run, _ in rows}
+    names = {name for name, _, _ in rows}
+    if len(classes) != 1 or len(names) == 1 or all(n.startswith(min(classes)) for n in names):
         return ""
-    if len({text for _, text in named}) == 1:
-        return _without_addresses(f"Method: {hidden[0][1]}.")
-    return _without_addresses(f"Methods: {join_names(f'{n} is {text}' for n, text in hidden)}.")
+    texts = {
+        without_replaced("method", run.label, [*shown, *_settings_in(name, run)])
+        for name, run, shown in rows
+    }
+    return _short(_without_addresses(f"Method: {min(texts if len(texts) == 1 else classes)}."))
 
 
 def _settings_in(name: str, run: Description) -> list[str]:
@@ -209,11 +213,17 @@ def _without_addresses(text: str) -> str:
 
 
 def rates_text(runs: Sequence[Description]) -> str:
-    """List the learning rate of each optimizer, as in "0.1 for SGD", or return "" if unknown."""
+    """List the learning rates of each optimizer, as in "0.1 to 0.4 for SGD", or return ""."""
     if not all(math.isfinite(run.learning_rate) for run in runs):
         return ""
-    phrases = (f"{run.learning_rate:g} for {config_name(run.config['optimizer'])}" for run in runs)
-    return ", ".join(dict.fromkeys(phrases))
+    rates: dict[str, list[float]] = {}
+    for run in runs:
+        rates.setdefault(config_name(run.config["optimizer"]), []).append(run.learning_rate)
+    phrases: list[str] = []
+    for name, own in rates.items():
+        ends = dict.fromkeys([f"{min(own):g}", f"{max(own):g}"])
+        phrases.append(f"{' to '.join(ends)} for {name}")
+    return ", ".join(phrases)
 
 
 def gradient_text(run: Description) -> str:

@@ -16,6 +16,7 @@ from ...runs.run import Metrics, Run
 from ...runs.setting_text import with_units
 from ...util.errors import Failure, failure_of
 from ...util.fields import have_equal_fields
+from ...util.long_lists import ShortLists
 from .provenance import Record
 from .settings import Settings, settings_as_text
 from .target import Mode, Target
@@ -261,7 +262,8 @@ def entry_names(entries: Sequence[Entry]) -> list[str]:
 
 def printed_names(entries: Sequence[Entry]) -> list[str]:
     """Like `entry_names`, but with the values as a table's columns show them."""
-    keys = [entry._shown_key for entry in entries]
+    short = ShortLists(entry._shown_key for entry in entries)
+    keys = [short(entry._shown_key) for entry in entries]
     names: list[str] = []
     for entry, key, group in zip(entries, keys, _groups(entries), strict=True):
         if group is None or (group.version and entry.key and keys.count(key) == 1):
