@@ -125,7 +125,7 @@ def test_series_differ_in_color_and_in_greyscale():
         ({"labels": ["a", "b"]}, "expected 1 labels, for SGD; got 2"),
         ({"labels": {"Ring": "a"}}, "no series is named 'Ring'; choose from SGD"),
         ({"metrics": "final-bleu"}, "unknown column 'bleu'; choose from"),
-        ({"kind": "heatmap"}, "only a sweep can be drawn as a heat map"),
+        ({"kind": "heatmap"}, "only a finished sweep can choose the axes"),
         ({"kind": "bar"}, "choose from heatmap, staleness, timeline, tuning"),
         ({"yscale": "logit"}, "choose linear or log"),
         ({"size": "3x2"}, "size is '3x2'; expected two numbers"),

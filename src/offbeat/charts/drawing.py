@@ -21,6 +21,7 @@ from .colors import series_style, text_color_on
 from .fitting import SpacedLabels, wrap
 from .images import COLUMN_WIDTH, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, escape_label
 from .model import Chart, Gap, Mark, Panel, Series, axis_label, position_text
+from .numbers import is_wide
 from .palette import GREY, Style
 from .raster import draw_raster
 from .style import paper_style, preferred, set_tick_sizes, text_scale, tick_scale
@@ -441,12 +442,46 @@ def _set_log_ticks(axis: Any, low: float, high: float) -> None:
         axis.set_major_locator(steps if high > 5 * low else ticker.MaxNLocator(5))
 
 
+def _draw_dots(
+    axes: Axes, chart: Chart, panel: Panel, x_chars: int, norm: Normalize, symbols: Handles
+) -> Any:
+    """Draw each mark at the height that names its series, with a cross if it lacks a value."""
+    columns = panel.positions
+    is_categorical = chart.is_categorical(panel)
+    dots: list[tuple[Any, Any, float]] = []
+    for series in panel.series:
+        y = escape_label(series.name) if isinstance(series.name, str) else series.name
+        for mark in series.marks:
+            x = columns.index(mark.x) if is_categorical else mark.x
+            if math.isnan(mark.mean) or mark.is_partial:
+                (symbols[MISSING_LEGEND],) = axes.plot([x], [y], "x", color=GREY)
+            else:
+                dots.append((x, y, mark.mean))
+        for event in series.events:
+            x = columns.index(event.x) if is_categorical else event.x
+            (symbols[event.note],) = axes.plot([x], [y], "o", ms=9, color=GREY, mfc="none")
+    x, y, means = ([dot[k] for dot in dots] for k in range(3))
+    image = axes.scatter(x, y, 30, means, norm=norm, edgecolors="black", linewidths=0.4)
+    if is_categorical:
+        _set_category_ticks(axes, columns, int(0.8 * x_chars))
+    else:
+        _set_numeric_x(axes, chart, panel, int(0.8 * x_chars))
+    heights = [s.name for s in panel.series if s.marks and not isinstance(s.name, str)]
+    if is_wide(heights):
+        axes.set_yscale("log")
+        _set_log_ticks(axes.yaxis, min(heights), max(heights))
+    return image
+
+
 def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int, symbols: Handles) -> Any:
     """Draw a heat map or contour plot, and return the artist to pass to `colorbar`."""
     low, high = chart.limits or _range_of_means(chart.panels)
     axes.grid(False)  # Its lines would cross the numbers in the cells.
     if chart.kind == "raster":
         return draw_raster(axes, chart, panel, high)
+    norm = LogNorm(low, high) if panel.has_log_y and low > 0 else Normalize(low, high)
+    if chart.kind == "dots":
+        return _draw_dots(axes, chart, panel, x_chars, norm, symbols)
     rows, columns, cells = panel.grid()
     values = np.full((len(rows), len(columns)), math.nan)
     for cell, mark in cells.items():
@@ -454,7 +489,6 @@ def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int, symbols: Han
     if chart.kind == "contour":
         levels = ticker.MaxNLocator(20).tick_values(low, high)
         return axes.contourf(columns, rows, values, levels=levels)
-    norm = LogNorm(low, high) if panel.has_log_y and low > 0 else Normalize(low, high)
     digits = 2 if len(columns) > 7 else 3
     for (row, column), mark in cells.items():
         mean = values[row, column]

@@ -27,7 +27,7 @@ EXHIBITS_FILE = "exhibits.json"
 
 Position = str | bool | int | float
 Kind = Literal[
-    "line", "bar", "paired", "scatter", "heatmap", "curve", "contour", "raster", "interval"
+    "line", "bar", "paired", "scatter", "heatmap", "curve", "contour", "raster", "interval", "dots"
 ]
 EMPTY_CELL = "\u2013"
 """The text of a table cell without a value."""
@@ -196,7 +196,8 @@ class Chart:
     Args:
         kind: "line" joins a few marks that have error bars. "curve" joins many, with a band.
             "paired" is like "bar", but joins the values of each seed instead of drawing error bars.
-            "interval" has a point and a vertical line for each `Interval`.
+            "interval" has a point and a vertical line for each `Interval`. "dots" is like
+            "heatmap", but has a colored point for each mark, at its true position.
         x: the label of the horizontal axes.
         value: the label of the color scale.
         log: whether the horizontal axes are logarithmic.
@@ -219,7 +220,7 @@ class Chart:
 
     @property
     def is_map(self) -> bool:
-        return self.kind in ("heatmap", "contour", "raster")
+        return self.kind in ("heatmap", "contour", "raster", "dots")
 
     @property
     def has_categories(self) -> bool:
@@ -235,7 +236,7 @@ class Chart:
         return self.has_categories or any(isinstance(x, str) for x in panel.positions)
 
     def has_log_x(self, panel: Panel) -> bool:
-        is_numeric = not self.is_map and not self.is_categorical(panel)
+        is_numeric = (self.kind == "dots" or not self.is_map) and not self.is_categorical(panel)
         return self.log and is_numeric and any(0 < x < math.inf for x in panel.positions)
 
     def marks_of(self, panel: Panel, series: Series) -> list[Mark]:

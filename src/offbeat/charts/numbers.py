@@ -1,4 +1,4 @@
-"""Format the shares and other numbers of a table's column."""
+"""Format the numbers of a table's column, and choose the scale of a setting's axis."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ import math
 from collections.abc import Sequence
 
 from .model import EMPTY_CELL
+
+
+def is_wide(values: Sequence[float]) -> bool:
+    """Return whether the values of a setting need a logarithmic axis."""
+    return len(values) > 2 and min(values) > 0 and max(values) >= 8 * min(values)
 
 
 def percentage(fraction: float) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from ..charts.model import Exhibits
+from ..experiments.config_diff import is_within
 from ..results.reading.directories import DirectoryKind, directory_kind
 from ..results.reading.sweep_files import is_sweep, load_sweep, swept_settings
 from .runs.curves import FINAL_PREFIX
@@ -43,21 +44,23 @@ def exhibits_of(
         kind: the kind of chart for a sweep.
         run_options: the arguments that apply only to runs. With any of them, a sweep is read as
             runs, and other results raise ValueError. An `x` that is a swept setting does not count.
-        y: the swept setting on the vertical axis of a heat map.
+        y: the setting on the vertical axis of a heat map.
     """
     if is_sweep(results):
         x = run_options.get("x")
-        shows_finals = kind or y or (x and x in swept_settings(results))
+        is_setting = x and "," not in x and any(is_within(x, n) for n in swept_settings(results))
+        shows_finals = kind or y or is_setting
         if not shows_finals and any(value is not None for value in run_options.values()):
             return None
         reject_run_options({**run_options, "x": None})
         metrics = metrics and [text.removeprefix(FINAL_PREFIX) for text in metrics]
         return load_sweep(results).exhibits(metrics, kind, x=x, y=y)
-    if kind or y:
+    if kind and not y:
         raise ValueError(
-            "only a sweep can be drawn as a heat map, and it must be finished; "
-            f"remove {'y' if y else 'kind'}"
+            "only a finished sweep can choose the axes of a heat map; pass two settings as x and "
+            "y, or remove kind"
         )
+    run_options = {**run_options, "y": y}
     if isinstance(results, Exhibitor):
         reject_run_options(run_options)
         return results._exhibits(metrics)
@@ -112,6 +115,16 @@ def _measured_exhibits(results: Any) -> Exhibits | None:
             raise ValueError("these analyses use balls of different norms p; plot them separately")
         results = Results(Settings(p=min(orders)), {str(name): named[name] for name in named})
     return analysis_exhibits(results) if isinstance(results, Results) else None
+
+
+def axis_name(x: str | Sequence[str] | None) -> str | None:
+    """Return the argument `x` as the shell spells it, with commas between several settings."""
+    names: Any = [x] if isinstance(x, str) else x
+    if names is None:
+        return None
+    if not (isinstance(names, list | tuple) and {*map(type, names)} == {str}):
+        raise ValueError(f"x is {x!r:.200}; pass a name, or a list with a setting for each input")
+    return names[0] if len({*names}) == 1 else ",".join(names)
 
 
 def reject_run_options(run_options: Mapping[str, object]) -> None:

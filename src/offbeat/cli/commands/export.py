@@ -32,8 +32,12 @@ _FIGURE_OPTIONS: dict[str, tuple[Any, str]] = {
         "Part of a sweep or comparison to show, such as delay=0,4 or method=AsyncSGD. Repeat it "
         "for several settings.",
     ),
-    "x": (str, "Horizontal axis: seconds, samples, epoch, steps, bytes or a setting that varies."),
-    "y": (str, "Swept setting on the vertical axis of a heat map."),
+    "x": (
+        str,
+        "Horizontal axis: seconds, samples, epoch, steps, bytes or a setting that varies. Several "
+        "settings, such as method.local_steps,method.period, apply to one directory each.",
+    ),
+    "y": (str, "Setting on the vertical axis of a heat map."),
     "xscale": (Literal["linear", "log"], "Scale of the horizontal axis. Automatic by default."),
     "yscale": (Literal["linear", "log"], "Scale of the vertical axis. Automatic by default."),
     "xlabel": (str, "Label of the horizontal axis."),

@@ -13,10 +13,11 @@ from dataclasses import replace
 from ...charts.model import Chart, Exhibits, Table
 from ...experiments.metrics import advice_on_computing, available_metrics
 from ...results.reading.rankings import Ranking
+from ...results.rows.lines import Lines
 from ...results.rows.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
 from ...results.sweeps.display import Display
-from ...results.sweeps.panels import mark_of
-from ...results.sweeps.row import Group, Row, row_fields, swept_values
+from ...results.sweeps.panels import reference_heights
+from ...results.sweeps.row import TIME_METRICS, Row, row_fields, swept_values
 from ...runs.curves import (
     PROGRESS_COLUMNS,
     curve_chart,
@@ -29,7 +30,7 @@ from ...runs.curves import (
 from ...runs.edits import edit_notes
 from ...runs.setting_text import legend_label, setup_text, with_units
 from ...util.notices import join_names
-from .setting_axis import against_setting, varied_settings
+from .setting_axis import against_setting, is_setting_axis, joining_setting, varied_settings
 
 FINAL_PREFIX = "final-"
 """Precedes the metric in the name of a figure or table of final values."""
@@ -59,7 +60,7 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = (), x: str | None 
         return Exhibits({}, {})
     stems = {FINAL_PREFIX + metric: metric for metric in metrics or [ranking.target.metric]}
     tables: dict[str, Table] = {}
-    for stem, metric in stems.items():
+    for stem, metric in stems.items() if grid or not display.lines.scattered else ():
         for name, table in (grid or display).tables(metric, stem).items():
             note = f"{table.note} {ranking.table.latest_note([metric])}".strip()
             tables[name] = replace(table, note=note)
@@ -77,16 +78,16 @@ def recorded_metrics(ranking: Ranking) -> list[str]:
 def is_final(ranking: Ranking, name: str) -> bool:
     """Return whether a name selects final values, as "final-loss" does, and not a curve."""
     recorded = available_metrics(row for run in ranking.table.runs for row in run.metrics[-1:])
-    is_only_in_table = name in ranking.table.columns and name not in recorded
+    is_only_in_table = name in (*ranking.table.columns, *TIME_METRICS) and name not in recorded
     return is_only_in_table or name.startswith(FINAL_PREFIX)
 
 
 def _final_chart(
-    ranking: Ranking, names: Sequence[str], x: str | None, swept: Sequence[str]
+    ranking: Ranking, names: Sequence[str], x: str | None, y: str | None, swept: Sequence[str]
 ) -> Chart:
     """Return a panel for each column of the table: against a numeric setting, or else as bars."""
     table = ranking.table
-    if unknown := [name for name in names if name not in table.columns]:
+    if unknown := [name for name in names if name not in (*table.columns, *TIME_METRICS)]:
         advice = f"choose from {', '.join(table.columns)}{advice_on_computing(unknown[0])}"
         raise ValueError(f"unknown column {unknown[0]!r:.200}; {advice}")
     recorded = recorded_columns(row for run in table.runs for row in run.metrics)
@@ -94,6 +95,7 @@ def _final_chart(
         raise not_recorded("accuracy", recorded)
     # A metric keeps its name, from which the chart takes its unit and scale.
     metrics = available_metrics(row for run in table.runs for row in run.metrics[-1:])
+    metrics = [*metrics, *TIME_METRICS]
     titles = {n: table.columns[n].title for n in names if n not in metrics or n in PROGRESS_COLUMNS}
     for name in (name for name in titles if name.endswith("_to_target")):
         titles[name] = (
@@ -103,25 +105,33 @@ def _final_chart(
     grid = _as_grid(ranking, rows)
     default_axis = grid.axis if grid else None
     choices = sorted({*varied_settings(ranking), default_axis or "method"})
-    if x and x not in choices:
-        raise ValueError(
-            f"x is {x!r:.200}, but this figure shows final values; choose from "
-            f"{', '.join(swept or choices)}, or leave it out"
-        )
+    for axis, name in {"x": x, "y": y}.items():
+        if name and name not in choices and not (axis == "x" and "," in name):
+            raise ValueError(
+                f"{axis} is {name!r:.200}, but this figure shows final values; choose from "
+                f"{', '.join(swept or choices)}, or leave it out"
+            )
+    names = [titles.get(name, name) for name in names]
+    if y:
+        if x in (None, y):
+            raise ValueError(f"y is {y!r}; for a heat map, pass another setting as x")
+        display = _display_of(ranking, *against_setting(ranking, rows, x, y))
+        return mark_unfinished(display.heatmap(names, *display.lines.axes), ranking)
+    x = x or (None if grid else joining_setting(ranking))
     display = _to_draw(ranking, rows, grid, x) or _display_of(ranking, without_settings(rows))
-    return _chart_with_lines(ranking, display, rows, [titles.get(name, name) for name in names])
+    return _chart_with_lines(ranking, display, rows, names)
 
 
 def _to_draw(
     ranking: Ranking, rows: Sequence[Row], grid: Display | None, x: str | None
 ) -> Display | None:
     """Return all rows that have the varied setting `x`, or else the axis of their `grid`."""
-    if x and x in varied_settings(ranking):
-        return _display_of(ranking, against_setting(ranking, rows, x))
-    if grid and grid.axis:
-        more = against_setting(ranking, rows, grid.axis)
+    if x and is_setting_axis(ranking, x):
+        return _display_of(ranking, *against_setting(ranking, rows, x))
+    if grid and grid.axis and is_setting_axis(ranking, grid.axis):
+        more, lines = against_setting(ranking, rows, grid.axis)
         if len(more) > len(grid.rows):
-            return _display_of(ranking, more)
+            return _display_of(ranking, more, lines)
     return grid
 
 
@@ -132,15 +142,8 @@ def _chart_with_lines(
     chart = display.chart(*names)
     drawn = {row.cell for row in display.rows}
     others = [entry.label for entry in ranking.table.entries if entry.label not in drawn]
-    lines: dict[str, dict[str, float]] = {}
-    for metric in names:
-        heights = lines.setdefault(display.quantity(metric), {})
-        for cell in others:
-            own = [row for row in rows if row.cell == cell]
-            mark = mark_of(cell, Group(rows=own, metric=metric))
-            name = f"{cell}: {mark.mean:.3g}" if len(others) > 1 else cell
-            name += " (not all seeds)" if mark.is_partial else ""
-            heights[f"{cell}: no value" if math.isnan(mark.mean) else name] = mark.mean
+    groups = {cell: [row for row in rows if row.cell == cell] for cell in others}
+    lines = {display.quantity(metric): reference_heights(groups, metric) for metric in names}
     panels = [replace(panel, references=lines[panel.y]) for panel in chart.panels]
     caption = f"{chart.caption} {ranking.table.latest_note(names)}".strip()
     return mark_unfinished(replace(chart, panels=panels, caption=caption), ranking)
@@ -180,7 +183,7 @@ def _without_cluster(values: Mapping[str, str], kept: Collection[str]) -> dict[s
     return {n: text for n, text in values.items() if n in kept or not needs_several_workers(n)}
 
 
-def _display_of(ranking: Ranking, rows: Sequence[Row]) -> Display:
+def _display_of(ranking: Ranking, rows: Sequence[Row], lines: Lines | None = None) -> Display:
     """Return some of a ranking's rows with their caption."""
     table = ranking.table
     settings = rows[0].values
@@ -195,7 +198,14 @@ def _display_of(ranking: Ranking, rows: Sequence[Row]) -> Display:
         *(f"{note}." for note in [*table.unfinished, *table.comparison_notes]),
     ]
     setup = " ".join(filter(None, sentences))
-    return Display(rows=rows, split=table.split, setup=setup, stops_at_loss=bool(table.stopped_at))
+    return Display(
+        rows=rows,
+        lines=lines or Lines(),
+        points={row.cell: row.cell for row in rows if lines},
+        split=table.split,
+        setup=setup,
+        stops_at_loss=bool(table.stopped_at),
+    )
 
 
 def without_settings(rows: Sequence[Row]) -> list[Row]:
@@ -241,6 +251,7 @@ def chart_of(
     ranking: Ranking,
     metrics: Sequence[str],
     x: str | None = None,
+    y: str | None = None,
     *,
     overlay: bool = False,
     as_curves: bool = False,
@@ -249,12 +260,13 @@ def chart_of(
     """Return the curves of some metrics with a caption. A target is drawn if the user set it.
 
     Names for which `is_final` holds give a chart of final values instead, unless `as_curves`. So
-    does an `x` that is a varied setting. An error about `x` lists the `swept` settings too.
+    does an `x` that is a varied setting, and `y` makes it a heat map. An error about `x` lists the
+    `swept` settings too.
     """
     are_final = all(is_final(ranking, name) for name in metrics) and not as_curves
-    if are_final or x in varied_settings(ranking) or (metrics == ["seconds"] and not x):
+    if are_final or y or is_setting_axis(ranking, x) or (metrics == ["seconds"] and not x):
         return _final_chart(
-            ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x, swept
+            ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x, y, swept
         )
     table = ranking.table
     target = ranking.target

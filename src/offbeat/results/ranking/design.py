@@ -16,10 +16,11 @@ from ...runs.curves import PERCENT_METRICS, caveats, is_percent, metric_label
 from ...runs.naming import setting_label
 from ...runs.outcome import BARELY_TRAINED, MISSED_TARGET, barely_trained, summarize_labels
 from ...util.errors import Failure, failure_of
+from ..rows.columns import inner_of_rows
 from ..rows.entries import Entry, final_metrics, in_listed_order
 from ..rows.frames import text_settings
 from ..rows.inference import baseline_method, complete_records
-from ..rows.provenance import Record
+from ..rows.provenance import Record, Values
 from .criterion import listed
 from .results import Comparison
 from .tuning_error import have_own_rates
@@ -77,12 +78,14 @@ class Variant:
     Args:
         work: what its gradients compute, if they were simulated.
         entry: the row of a comparison, whose trials show the error of its tuning.
+        extra: the settings that are linked to the varied ones, or lie inside them.
     """
 
     record: Record
     outcomes: list[Outcome]
     work: Work | None = None
     entry: Entry | None = None
+    extra: Values = field(default_factory=Values)
 
     def by_seed(self, metric: str) -> dict[object, float]:
         """Return a metric for each seed. Real runs may repeat a seed, and then are averaged."""
@@ -118,6 +121,7 @@ class Design:
         has_own_rates: whether a variant's learning rate was selected for it.
         of_loss: the metrics that depend on the scale of the loss.
         texts: the settings whose values are strings, if that is known.
+        is_regrouped: whether the value of a varied setting has lost arguments to `Variant.extra`.
     """
 
     variants: list[Variant]
@@ -134,6 +138,7 @@ class Design:
     has_own_rates: bool = False
     of_loss: Collection[str] = LOSS_METRICS
     texts: Collection[str] | None = None
+    is_regrouped: bool = False
 
 
 def evaluation_spacing(rows: Sequence[Metrics]) -> dict[str, float]:
@@ -149,7 +154,8 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
     ]
     comparison = replace(comparison, entries=entries, experiment=held_experiment(comparison))
     table, records = comparison.ranked, complete_records(entries, of)
-    variants = list(map(_variant, table.entries, records))
+    extra = inner_of_rows(entries, [record.varied for record in records])
+    variants = list(map(_variant, table.entries, records, extra))
     for record in comparison._without_runs:
         bisect.insort(
             variants, Variant(record, _failures(record.errors)), key=lambda v: v.record.position
@@ -198,7 +204,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
     )
 
 
-def _variant(entry: Entry, record: Record) -> Variant:
+def _variant(entry: Entry, record: Record, extra: Values) -> Variant:
     outcomes: list[Outcome] = []
     for run in entry.runs:
         spacing = evaluation_spacing(run.metrics)
@@ -218,7 +224,7 @@ def _variant(entry: Entry, record: Record) -> Variant:
     if entry.error and not any(each.error for each in outcomes):  # The failure left no run.
         outcomes = _failures([entry.error])
     works = (work_of(run.description) for run in entry.runs if run.mode == "simulated")
-    return Variant(record, outcomes, next(works, None), entry)
+    return Variant(record, outcomes, next(works, None), entry, extra)
 
 
 def _failures(errors: Sequence[str]) -> list[Outcome]:

@@ -23,7 +23,9 @@ from ...runs.run import Run
 from ...util.arguments import quoted
 from ...util.errors import error_fields
 from ...util.frames import with_numbers
+from ...util.long_lists import ShortLists
 from ...util.notices import Note, NoteKind, join_names, of_kind, say
+from ..rows.columns import inner_of_rows
 from ..rows.entries import Entry as Entry
 from ..rows.entries import Trial as Trial
 from ..rows.entries import entry_names, evaluation_at, final_metrics, printed_names
@@ -206,6 +208,7 @@ class Comparison:
 
     def _summary(self, goal: Target | None) -> ResultsTable:
         counts = Counter(entry.label for entry in self.entries)
+        short = ShortLists(entry.label for entry in self.entries)
         entries: list[Entry] = []
         for entry, name in zip(self.entries, entry_names(self.entries), strict=True):
             if counts[entry.label] > 1 or entry.key:
@@ -215,7 +218,7 @@ class Comparison:
                 # The name may instead start with an optimizer that is called like the method.
                 flat = settings_of(entry.runs[0]) if entry.runs else {}
                 name = call[0] if call and f"method.{call[1]}" in flat else entry.label
-            entries.append(replace(entry, label=name))
+            entries.append(replace(entry, label=short(name)))
         return self._table_of(entries, goal)
 
     def _table_of(self, entries: list[Entry], goal: Target | None) -> ResultsTable:
@@ -315,7 +318,8 @@ class Comparison:
     def to_dataframe(self, *, numeric: bool = True, curves: bool = False) -> DataFrame:
         """Return one row per method and seed, with its settings and all final metrics.
 
-        It has the columns of comparison.csv, and always `cluster.workers` and `optimizer.lr`.
+        It has the columns of comparison.csv, the settings that differ inside methods and varied
+        values, and always `cluster.workers` and `optimizer.lr`.
         Without a target, its times refer to 93% accuracy, and the column `target_given` is false.
         A metric that is named like another column is `metric.NAME`, also with `curves`.
 
@@ -326,7 +330,12 @@ class Comparison:
         """
         import pandas
 
-        runs = [(_run_columns(entry, run), run) for entry in self.entries for run in entry.runs]
+        inner = inner_of_rows(self.entries, [entry.varying for entry in self.entries])
+        runs = [
+            (completed(_run_columns(entry, run), own), run)
+            for entry, own in zip(self.entries, inner, strict=True)
+            for run in entry.runs
+        ]
         if curves:
             rows = curve_rows((columns, run.metrics) for columns, run in runs)
         else:
@@ -337,6 +346,7 @@ class Comparison:
                 for row, (columns, metrics) in zip(self.rows(), added, strict=True)
             ]
         settings = [WORKERS, *(name for entry in self.entries for name in entry.varying)]
+        settings += (name for own in inner for name in own)
         texts = text_settings(run.description for _, run in runs)
         return with_numbers(pandas.DataFrame(rows), settings, numeric, texts)
 

@@ -32,8 +32,10 @@ from ...runs.outcome import barely_trained, shortfall_note
 from ...runs.run import Run
 from ...runs.setting_text import methods_text, setup_text, training_text, with_unit
 from ...util.errors import Failure, failure_of
+from ...util.long_lists import ShortLists
 from ...util.notices import join_names
 from ..rows.baselines import choose_baseline, matching_rows
+from ..rows.columns import inner_of_rows
 from ..rows.entries import Entry, evaluation_at, final_metrics, printed_names, rate_had_no_effect
 from ..rows.inference import fixed_value
 from ..rows.one_machine import ONE_MACHINE
@@ -127,9 +129,11 @@ class ResultsTable:
         if BEST_ACCURACY not in columns:  # The user's own metric may have this name.
             columns[BEST_ACCURACY] = self._best_accuracy_column()
         columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
-        for name in self.varying:
+        inner = inner_of_rows(self.entries, [entry.varying for entry in self.entries])
+        for name in dict.fromkeys([*self.varying, *(name for each in inner for name in each)]):
             cells = [_setting_cell(entry, name) for entry in self.entries]
-            columns[name] = Column(setting_label(name), cells)
+            short = ShortLists(text for text, _ in cells)
+            columns[name] = Column(setting_label(name), [(short(t), value) for t, value in cells])
         return columns
 
     def baselines_of(self, entry: Entry) -> list[Entry]:
@@ -252,7 +256,7 @@ class ResultsTable:
 
     @property
     def methods_note(self) -> str:
-        """The sentence that gives the method of each row whose name does not, or ""."""
+        """The sentence that gives the method that all rows share, if their names do not, or ""."""
         rows: list[tuple[str, Description, list[str]]] = []
         for entry in self._described:
             # Rows that differ only in a varied setting share the start of their names.

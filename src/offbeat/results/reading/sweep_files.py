@@ -18,10 +18,19 @@ from ...runs.files import read_cell_run
 from ...runs.naming import value_label, without_replaced
 from ...runs.setting_text import legend_label
 from ...textio.csv_output import read_rows
-from ..sweeps.row import OTHER_METRICS, ROW_METRICS, Row, fill_missing_fields, swept_values
+from ..sweeps.row import (
+    OTHER_METRICS,
+    ROW_METRICS,
+    TIME_METRICS,
+    Row,
+    fill_missing_fields,
+    swept_values,
+)
 from ..sweeps.rows import Rows
 from ..sweeps.runs import SweepRuns
 from .directories import directory_kind
+
+_OTHERS = (*OTHER_METRICS, *TIME_METRICS)
 
 
 def is_sweep(results: object) -> TypeGuard[Rows | Path | str]:
@@ -87,7 +96,7 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
                 values={name: row[name] for name in swept},
                 **{name: float(row.get(name) or "nan") for name in ROW_METRICS},
                 extra=_custom_metrics(row),
-                others={name: float(row.get(name) or "nan") for name in OTHER_METRICS},
+                others={name: float(row.get(name) or "nan") for name in _OTHERS},
                 stop=row.get("stop") or "",
                 shortfall=row.get("shortfall") or "",
                 error=read_error(row),
@@ -117,5 +126,6 @@ def _custom_metrics(row: dict[str, str]) -> dict[str, float]:
     metrics: dict[str, float] = {}
     for name in list(row)[list(row).index("error") + 1 :]:
         with suppress(ValueError):
-            metrics[name.removeprefix("metric.")] = float(row[name])
+            if name not in TIME_METRICS:
+                metrics[name.removeprefix("metric.")] = float(row[name])
     return {name: value for name, value in metrics.items() if name not in OTHER_METRICS}

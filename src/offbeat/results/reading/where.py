@@ -93,6 +93,10 @@ def part_of(results: Any, where: Any, axes: Collection[str | None]) -> Part:
     swept = swept_values(whole)
     present = {"method": [whole._method]} if whole._method else {}
     present |= {name: swept[name] for name in swept if name not in whole._selection.tuned}
+    for row in whole:
+        for name, text in whole._display.free_extra_of(row).items():
+            if name not in swept:
+                present.setdefault(name, []).append(text)
     chosen = _choose(where, present, swept)
     fixed = [name for name in chosen if len(chosen[name]) == 1 and name not in axes]
     of_problem = {name: texts for name, texts in chosen.items() if _selects_problem(name)}

@@ -13,6 +13,7 @@ Columns = Mapping[str, object]
 _NOT_METRICS = (
     *("cell", "method", "family", "seed", "rate", "entry", "varied", "target", "target_given"),
     *("error", "error_kind", "stop", "shortfall", "staleness_mean", "staleness_max"),
+    *("busy_seconds", "idle_seconds", "idle_share"),
 )
 """The names that a table of final values has for something other than the user's metrics."""
 

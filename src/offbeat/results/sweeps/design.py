@@ -31,7 +31,8 @@ def design_of_sweep(sweep: Rows) -> Design:
             for row in group.rows
         ]
         work = display.works.get(group.rows[0].cell) if group.rows else None
-        variants.append(Variant(record, outcomes, work))
+        extra = display.free_extra_of(group.rows[0]) if group.rows else {}
+        variants.append(Variant(record, outcomes, work, extra=extra))
     titles = {name: metric_label(name, sweep.split) for name in names}
     caption = " ".join(filter(None, [sweep.setup, display.training, display.selection.note]))
     return Design(

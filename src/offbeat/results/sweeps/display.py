@@ -7,18 +7,22 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from ...charts.model import Chart, Exhibits, Kind, Panel, Table
+from ...charts.numbers import is_wide
 from ...charts.summary import Summary, format_alike
 from ...experiments.work import EQUAL_TIME_NOTE, Work, untimed_differences
 from ...grid.cell_names import Links, followers
 from ...runs.batch_losses import INCOMPARABLE_NOTE, LOSS_METRICS, are_incomparable
 from ...runs.curves import PERCENT_METRICS, metric_label
-from ...runs.naming import setting_label, value_words
+from ...runs.naming import LR_SETTING, setting_label, value_words, without_replaced
 from ...runs.setting_text import legend_label
 from ...util.errors import failure_of
+from ...util.long_lists import ShortLists
 from ...util.notices import join_names
 from ..ranking.design import NONE_REMAINS
+from ..rows.lines import Lines, lines_along, parse_numbers, regrouped
+from ..rows.provenance import Values
 from .overview import long_table, wide_table
-from .panels import column_label, fixed_text, panels_of, positions_of
+from .panels import column_label, fixed_text, in_panel, panels_of, positions_of, reference_heights
 from .pivot import (
     Pivot,
     format_cells,
@@ -30,10 +34,12 @@ from .pivot import (
     shows_times,
     tabulated_metric,
 )
-from .row import SEED, Group, Row, as_shown, grouped, parse_numbers, swept_values
+from .row import SEED, Group, Row, as_shown, grouped, swept_values
 from .selection import Selection, require_setting
 
 _DEVIATION = "Mean ± standard deviation over {} seeds."
+_MAX_LINK_CHARS = 100
+"""The longest list of linked values in a caption. `Display.table` has all of them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +51,10 @@ class Display:
     Args:
         fixed: the settings that charts omit, since one value of each was chosen.
         links: the settings that change together. Only the first of each group is an axis.
+        inner: for each cell, the settings inside its swept values that differ between cells.
+        lines: how the rows were arranged against the axes of a chart, if they were.
+        points: a name for each cell's point, if points may share a position and a line.
+        short: shortens the values. It is that of the whole sweep, so a part keeps its numbers.
         training: sentences on the optimizer, batch size and schedule.
         time_to_stop: if the budget stops at an accuracy, what ranks: "seconds" or "epoch".
         works: what the gradients of each simulated cell compute. Real times include that work.
@@ -54,6 +64,10 @@ class Display:
     selection: Selection = field(default_factory=Selection)
     fixed: Collection[str] = ()
     links: Links = ()
+    inner: Mapping[str, Values] = field(default_factory=dict[str, Values])
+    lines: Lines = field(default_factory=Lines)
+    points: Mapping[str, str] = field(default_factory=dict[str, str])
+    short: ShortLists = field(default_factory=ShortLists)
     split: str = ""
     setup: str = ""
     rates: str = ""
@@ -69,13 +83,73 @@ class Display:
         others = (SEED, *self.selection.tuned, *followers(self.links))
         return [name for name in self.rows[0].values if name not in others]
 
+    def extra_of(self, row: Row) -> Values:
+        """Return the settings of a row that are linked to others, or lie inside them."""
+        inner = self.inner.get(row.cell, {})
+        linked = {name: row.values[name] for name in followers(self.links)}
+        return linked | {name: inner[name] for name in inner if name not in row.values}
+
+    def free_extra_of(self, row: Row) -> Values:
+        """Like `extra_of`, but without those that were selected with a tuned setting."""
+        return {n: text for n, text in self.extra_of(row).items() if n not in self.selection.along}
+
+    @property
+    def extra(self) -> list[str]:
+        """The names in the `free_extra_of` of any row."""
+        return list(dict.fromkeys(name for row in self.rows for name in self.free_extra_of(row)))
+
+    def regrouped(self, names: Sequence[str]) -> Display:
+        """Return a display in which these settings are `varied`, also if they were `extra`."""
+        groups = [group for group in self.groups.values() if group.rows]
+        lines = regrouped(names, *self._settings_of(groups))
+        return self._arranged(groups, lines) if lines else self
+
+    def against(self, x: str | None, y: str | None = None) -> Display:
+        """Return the rows that have these axes, with the settings that name their lines."""
+        axes = list(filter(None, [x, y]))
+        if not (axes and self.extra and {*axes} <= {*self.varied, *self.extra}) or x == y:
+            return self
+        groups = [g for g in self.groups.values() if g.rows and self._has(g.rows[0], axes)]
+        if not groups:
+            raise ValueError(f"no run has both {x} and {y}; choose other axes")
+        varied, extra = self._settings_of(groups)
+        lines = lines_along(axes, varied, extra)
+        display = self if lines.points == varied else self._arranged(groups, lines)
+        points = {row.cell: group.rows[0].cell for group in groups for row in group.rows}
+        return replace(display, lines=lines, points=points)
+
+    def _has(self, row: Row, names: Sequence[str]) -> bool:
+        return {*names} <= {*row.values, *self.extra_of(row)}
+
+    def _settings_of(self, groups: Sequence[Group]) -> tuple[list[Values], list[Values]]:
+        """Return the varied and the extra settings of each group."""
+        firsts = as_shown([group.rows[0] for group in groups])
+        names = self.varied
+        varied = [{name: row.values[name] for name in names} for row in firsts]
+        return varied, list(map(self.free_extra_of, firsts))
+
+    def _arranged(self, groups: Sequence[Group], lines: Lines) -> Display:
+        """Return a display that varies the settings of `lines`, and links all others to them."""
+        rows = [
+            replace(row, values={**point, **row.values, **point})  # The axes come first.
+            for point, group in zip(lines.points, groups, strict=True)
+            for row in group.rows
+        ]
+        axis, *_ = shown = [*lines.points[0], SEED, *self.selection.tuned]
+        link = [axis, *(name for name in rows[0].values if name not in shown)]
+        selection = replace(self.selection, combinations=())
+        return replace(self, rows=rows, links=[link], selection=selection)
+
     @property
     def link_notes(self) -> list[str]:
         """Sentences that give the values of the linked settings."""
         notes: list[str] = []
         for link in self.links:
-            values = (f"({', '.join(texts)})" for texts in grouped(self.rows, link))
-            notes.append(f"Linked ({', '.join(map(setting_label, link))}): {', '.join(values)}.")
+            values = [self.short(f"({', '.join(texts)})") for texts in grouped(self.rows, link)]
+            listed = ", ".join(values)
+            if len(listed) > _MAX_LINK_CHARS:
+                listed = f"{len(values)} combinations"
+            notes.append(f"Linked ({', '.join(map(setting_label, link))}): {listed}.")
         return notes
 
     @cached_property
@@ -89,7 +163,7 @@ class Display:
         """The rows as pivot tables and charts show them, where a tuned setting is no axis."""
         hidden = [*self.fixed, *followers(self.links)]
         if not (self.selection.tuned and self.varied):
-            return as_shown(self.rows, hidden)
+            return self._shortened(as_shown(self.rows, hidden))
         rows: list[Row] = []
         seeds = next(group.rows for group in self.groups.values() if group.rows)
         for key, group in self.groups.items():  # A combination without a best value has failed.
@@ -98,16 +172,25 @@ class Display:
                 Row(cell="", values={**r.values, **values}, error=NONE_REMAINS) for r in seeds
             ]
             rows += group.rows or failed
-        return as_shown(rows, [*self.selection.tuned, *hidden])
+        return self._shortened(as_shown(rows, [*self.selection.tuned, *hidden]))
+
+    def _shortened(self, rows: Sequence[Row]) -> list[Row]:
+        return [replace(r, values={n: self.short(r.values[n]) for n in r.values}) for r in rows]
 
     @property
     def shortfall(self) -> str:
         counts = Group(rows=self.rows).shortfall
         return f"The results include runs that did not end as planned: {counts}." if counts else ""
 
-    @property
+    @cached_property
     def axis(self) -> str | None:
-        return next(iter(self._numeric_settings()), None)
+        """The first numeric setting, or else a linked one against which the points form lines."""
+        if self.lines.axes:
+            return self.lines.axes[0]
+        for name in self._numeric_settings():
+            if name in self.varied or (name != LR_SETTING and self.against(name).lines.are_joined):
+                return name
+        return None
 
     def exhibits(
         self, metrics: Sequence[str] | None, kind: str | None, x: str | None, y: str | None
@@ -116,13 +199,14 @@ class Display:
             raise ValueError(f"kind is {kind!r:.200}; choose heatmap, or leave it out")
         for axis, name in {"x": x, "y": y}.items():
             if name is not None:
-                require_setting(axis, name, self.shown[0].values)
+                require_setting(axis, name, [*self.shown[0].values, *self.extra])
         is_map = kind is not None or y is not None
         main = tabulated_metric(self.rows)
         known = recorded_metrics(self.rows)
         extras = [name for row in self.rows for name in row.extra]
         charts: dict[str, Chart] = {}
         tables: dict[str, Table] = {}
+        table_axes = (x, y) if x in self.extra or y in self.extra else ()
 
         def stem(names: Sequence[str]) -> str:
             return "sweep" if names == [main] else "-".join(["sweep", *names])
@@ -131,21 +215,21 @@ class Display:
             names = [text] if text in known else require_metrics(self.rows, text.split("+"))
             if not is_map:
                 charts[stem(names)] = self.chart(*names, x=x)
-            elif len(names) == 1:
-                charts[f"{stem(names)}-heatmap"] = self._heatmap(text, x, y)
             else:
-                raise ValueError(f"a heat map shows one metric; got {', '.join(names)}")
+                charts[f"{stem(names)}-heatmap"] = self.heatmap(names, x, y)
             for name in names if metrics or text == main else ():
-                tables |= self.tables(name, stem([name]))
+                tables |= self.tables(name, stem([name]), *table_axes)
         for name in self._main_metrics[1:]:
             if not metrics or name == "train_loss":
-                tables |= self.tables(name, stem([name]))
+                tables |= self.tables(name, stem([name]), *table_axes)
         if not (metrics or is_map) and plots_times(self.rows):
             charts[stem(["seconds"])] = replace(
                 self.chart("seconds", x=x), title=self.title("seconds")
             )
         if self.selection.tuned:
             tables["sweep-best"] = self.table()
+        elif self.links and self.table() not in tables.values():
+            tables["sweep-settings"] = self.table()
         hidden = (SEED, *followers(self.links))
         swept = [setting_label(name) for name in self.rows[0].values if name not in hidden]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self.training)
@@ -155,7 +239,7 @@ class Display:
 
         `rows` and `columns` name settings, as in `pivot`. Without them, each metric has one table.
         """
-        if self.selection.tuned:
+        if self.selection.tuned or (self.links and not (rows or columns)):
             return [self.table()]
         tables: list[Table] = []
         for name in self._main_metrics:
@@ -172,15 +256,29 @@ class Display:
 
     def table(self, columns: Sequence[str] | None = None) -> Table:
         columns = [columns] if isinstance(columns, str) else columns
+        settings = list(map(self._columns_of, self.groups))
+        columns = [name for name in columns or () if not any(name in each for each in settings)]
         metrics = require_metrics(self.rows, columns or self._main_metrics)
         titles = {name: self.quantity(name) for name in metrics}
         caption = self._with_training(self._caption(self.groups.values(), metrics))
-        return long_table(self.groups, self.varied, self.selection, titles, caption)
+        return long_table(self.groups, settings, self.selection, titles, caption)
+
+    def _columns_of(self, key: tuple[str, ...]) -> Values:
+        """Return all settings of a group, without the arguments that have their own columns."""
+        values = dict(zip(self.varied, key, strict=True))
+        for row in self.groups[key].rows[:1]:
+            values |= {name: row.values[name] for name in self.selection.tuned} | self.extra_of(row)
+        names = [*values, *self.selection.tuned]
+        return {n: self.short(without_replaced(n, text, names)) for n, text in values.items()}
 
     def tables(
         self, metric: str, stem: str, x: str | None = None, y: str | None = None
     ) -> dict[str, Table]:
-        pivots = self._pivots(metric, x, y)
+        x = x if x or y else self.axis
+        display = self.against(x, y)
+        pivots = display._pivots(metric, x, y)
+        if display.lines.scattered or display.lines.is_sparse:
+            return {stem: self.table([metric])}
         tables: dict[str, Table] = {}
         for k, grid in enumerate(pivots, 1):
             columns = [column_label(grid, v) or metric_label(metric) for v in grid.column_values]
@@ -191,34 +289,51 @@ class Display:
                 for row in grid.row_values
             ]
             title = ", ".join(filter(None, [self.title(metric), fixed_text(grid)]))
-            caption = self._with_training(self._caption(grid.groups.values(), [metric]))
+            caption = self._with_training(display._caption(grid.groups.values(), [metric]))
             table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables
 
     def chart(self, metric: str, *others: str, x: str | None = None) -> Chart:
-        metrics = [metric, *others]
-        table = self._pivots(metric, x)[0]
+        x = x or self.axis
+        display = self.against(x)
+        drawn = {row.cell for row in display.rows}
+        lacking = [row for row in self.shown if row.cell and row.cell not in drawn]
+        return display._chart([metric, *others], x, lacking)
+
+    def _chart(self, metrics: Sequence[str], x: str | None, lacking: Sequence[Row]) -> Chart:
+        """Return the chart, with a horizontal line for the rows that are `lacking` its axis."""
+        table = self._pivots(metrics[0], x)[0]
         x_values = parse_numbers(table.row_values)
         kind: Kind = "line" if x_values else "bar"
+        if self.lines.scattered and (x_values or self.lines.has_ties):
+            kind = "scatter"
         seeds = len(swept_values(self.rows).get(SEED, ()))
         if kind == "bar" and seeds > 1 and table.columns is None and len(table.row_values) > 1:
             kind = "paired"
         spread = "Points are means over {} seeds, and each thin line is one seed."
+        panels: list[Panel] = []
+        for name in metrics:
+            pivots = self._pivots(name, x)
+            for panel, grid in zip(self._panels(name, pivots), pivots, strict=True):
+                heights = reference_heights(in_panel(lacking, grid), name)
+                panels.append(replace(panel, references=heights))
         return Chart(
             kind=kind,
             x=setting_label(table.rows),
-            panels=[p for name in metrics for p in self._panels(name, self._pivots(name, x))],
-            log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
-            discrete=True,
+            panels=panels,
+            log=is_wide(x_values),
+            discrete=kind != "scatter" or self.lines.has_ties,
             title=f"Final {' and '.join(map(self.quantity, metrics))}",
             caption=self._caption(
                 table.groups.values(), metrics, spread if kind == "paired" else _DEVIATION
             ),
         )
 
-    def _heatmap(self, metric: str, x: str | None, y: str | None) -> Chart:
+    def heatmap(self, metrics: Sequence[str], x: str | None, y: str | None) -> Chart:
         """Return a metric over two settings, by default numeric, with panels for the other ones."""
+        if len(metrics) > 1:
+            raise ValueError(f"a heat map shows one metric; got {', '.join(metrics)}")
         numeric = self._numeric_settings()
         unused = iter([name for name in numeric if name not in (x, y)])
         x = x or next(unused, None)
@@ -230,7 +345,13 @@ class Display:
             )
         if x == y:
             raise ValueError(f"x and y are both {x!r:.200}; name two different settings")
+        return self.against(x, y)._map(metrics[0], x, y)
+
+    def _map(self, metric: str, x: str, y: str) -> Chart:
         pivots = self._pivots(metric, x, y)
+        x_values = parse_numbers(pivots[0].row_values)
+        is_numeric = x_values and parse_numbers(pivots[0].column_values)
+        has_dots = self.lines.has_ties or (self.lines.is_sparse and is_numeric)
         heights = positions_of(y, pivots[0].column_values)
         panels = [
             replace(
@@ -245,10 +366,12 @@ class Display:
         ]
         complete = [group for group in pivots[0].groups.values() if not group.failed]
         caption = self._caption(complete, [metric], "Mean over {} seeds.")
-        if any(row.error for row in self.rows):
+        if any(row.error for row in self.rows) and not has_dots:
             caption += " In the gray cells, runs diverged or did not finish."
         return Chart(
-            kind="heatmap",
+            kind="dots" if has_dots else "heatmap",
+            log=bool(has_dots) and is_wide(x_values),
+            discrete=bool(has_dots) and len(x_values) <= 5,
             x=setting_label(x),
             panels=panels,
             value=self.quantity(metric),
@@ -257,12 +380,12 @@ class Display:
         )
 
     def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
-        return panels_of(self.rows, metric, self.quantity(metric), pivots)
+        return panels_of(self.rows, metric, self.quantity(metric), pivots, self.points)
 
     def _pivots(self, metric: str, x: str | None, y: str | None = None) -> list[Pivot]:
         if not self.shown[0].values:
             return [pivot_by_name(self.shown, metric)]
-        return pivot(self.shown, x if x or y else self.axis, y, metric)
+        return pivot(self.shown, x, y, metric)
 
     def quantity(self, metric: str) -> str:
         return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
@@ -275,7 +398,7 @@ class Display:
         fewest = min(counts - {0}, default=0)
         most = max(counts, default=0)
         seeds = f"{fewest} to {most}" if fewest < most else most
-        sentences = [self.setup, spread.format(seeds) if most > 1 else ""]
+        sentences = [self.setup, self.lines.note, spread.format(seeds) if most > 1 else ""]
         if any(0 < group.failed < len(group.rows) for group in groups):
             finished = sum(row.error is None for row in self.rows)
             sentences.append(f"Means include only finished runs: {finished} of {len(self.rows)}.")
@@ -305,7 +428,7 @@ class Display:
         if all(row.barely_trained for row in self.rows):
             return "The model barely trained in every run."
         names: list[str] = []
-        for key, group in grouped(as_shown(self.rows), self.varied).items():
+        for key, group in grouped(self._shortened(as_shown(self.rows)), self.varied).items():
             count = sum(row.barely_trained for row in group.rows)
             if count:
                 name = ", ".join(map(legend_label, self.varied, key)) or "these settings"
@@ -334,8 +457,11 @@ class Display:
         return list(dict.fromkeys(names))
 
     def _numeric_settings(self) -> list[str]:
+        """Return the swept settings that have several numbers, and then the linked ones."""
+        swept = swept_values(self.rows)
+        linked = {name: swept[name] for name in self.extra if name in swept}
         return [
             name
-            for name, values in swept_values(self.shown).items()
+            for name, values in (swept_values(self.shown) | linked).items()
             if name != SEED and len(values) > 1 and parse_numbers(values)
         ]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from ...charts.model import EMPTY_CELL, Table
-from ...runs.naming import setting_label, value_label, value_words, without_replaced
+from ...runs.naming import setting_label, value_label, value_words
 from ..ranking.table import VALUE_EDGE_NOTE
+from ..rows.provenance import Values
 from .pivot import format_cells
 from .row import Group, Row, grouped, swept_values
 from .selection import Selection
@@ -28,26 +30,26 @@ def wide_table(rows: Sequence[Row], varied: Sequence[str], metric: str, title: s
 
 def long_table(
     groups: Mapping[tuple[str, ...], Group],
-    varied: Sequence[str],
+    settings: Sequence[Values],
     selection: Selection,
     titles: Mapping[str, str],
     caption: str,
 ) -> Table:
-    """Return a row for each group, and a column for each setting and each metric in `titles`."""
-    names = [*varied, *selection.tuned]
+    """Return a row for each group, with its `settings` and the metrics in `titles`."""
+    names = list(dict.fromkeys(name for values in settings for name in values))
     lines: list[list[str]] = []
-    for key, group in groups.items():
-        values = group.rows[0].values if group.rows else dict(zip(varied, key, strict=True))
+    for values, group in zip(settings, groups.values(), strict=True):
         edges = selection.edges_of(group.rows[0]) if group.rows else []
         lines.append([])
         for name in names:
-            text = value_words(name, without_replaced(name, values.get(name, EMPTY_CELL), names))
+            text = value_words(name, values.get(name) or EMPTY_CELL)
             lines[-1].append(f"{text}*" if name in edges else text)
     if any(text.endswith("*") for line in lines for text in line):
         caption += f" {VALUE_EDGE_NOTE}."
-    rows = [row for group in groups.values() for row in group.rows]
     for metric in titles:
-        texts = format_cells(grouped(rows, varied, metric))
+        texts = format_cells(
+            {key: replace(g, metric=metric) for key, g in groups.items() if g.rows}
+        )
         for key, line in zip(groups, lines, strict=True):
             line.append(texts.get(key, EMPTY_CELL))
     head = [*map(setting_label, names), *titles.values()]

@@ -13,7 +13,7 @@ from ...runs.curves import PERCENT_METRICS, not_recorded, recorded_names
 from ...runs.outcome import summarize_labels
 from ...util.errors import Failure, failure_of
 from ..ranking.by_value import LEAST_TIME_RATIO
-from .row import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, grouped, swept_values
+from .row import OTHER_METRICS, ROW_METRICS, SEED, TIME_METRICS, Group, Row, grouped, swept_values
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +109,7 @@ def recorded_metrics(results: Sequence[Row]) -> list[str]:
     extras = [name for row in results for name in row.extra]
     recorded = [
         name
-        for name in (*ROW_METRICS, *OTHER_METRICS, GAP)
+        for name in (*ROW_METRICS, *OTHER_METRICS, GAP, *TIME_METRICS)
         if not all(math.isnan(row.get(name)) for row in results)
     ]
     return list(dict.fromkeys([tabulated_metric(results), "loss", *extras, *recorded]))

@@ -27,7 +27,9 @@ SEED = "seed"
 ROW_METRICS = ("accuracy", "loss", "seconds", "samples", "staleness_mean", "staleness_max", "bytes")
 """The metrics that are fields of `Row`."""
 OTHER_METRICS = tuple(name for name in COLUMNS if name not in ROW_METRICS)
-"""The remaining columns of metrics.csv, which are the keys of `Row.others`."""
+"""The remaining columns of metrics.csv, which are keys of `Row.others`."""
+TIME_METRICS = ("busy_seconds", "idle_seconds", "idle_share")
+"""The other keys of `Row.others`: how long an average worker computed and waited, by `Run.busy`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +43,8 @@ class Row:
         bytes: bytes sent by all nodes.
         error: the error message, if the run failed.
         extra: the problem's own metrics, such as r2 or perplexity.
-        others: the remaining columns of metrics.csv, such as train_loss.
+        others: the remaining columns of metrics.csv, such as train_loss, and the
+            `TIME_METRICS`.
         stop: the reason for stopping, in words.
         shortfall: how a run without an error fell short, such as "missed the target", or "".
         notes: the run's other warnings and remarks.
@@ -138,16 +141,29 @@ def row_fields(run: Run) -> dict[str, Any]:
         "staleness_max": int(staleness.max()) if len(staleness) else 0,
         "error": run.error,
         "extra": last.extra,
-        "others": {name: last[name] for name in OTHER_METRICS},
+        "others": {name: last[name] for name in OTHER_METRICS} | _times_of(run),
         "stop": stop_text(run),
         "shortfall": miss.label if (miss := budget_miss(run)) else "",
         "notes": other_notes(run),
     }
 
 
+def _times_of(run: Run) -> dict[str, float]:
+    is_timed = run.seconds > 0 and run.mode != "replay" and len(run.trace.gradients) > 0
+    busy = float(run.busy.mean()) if is_timed else math.nan
+    return {
+        "busy_seconds": busy * run.seconds,
+        "idle_seconds": (1 - busy) * run.seconds,
+        "idle_share": 1 - busy,
+    }
+
+
 def fill_missing_fields(row: Row, folder: Path) -> Row:
     """Complete a saved row from its cell's run directory, as far as that can be read."""
     row = _with_fields_of_run(row, folder)
+    if math.isnan(row.get("idle_share")) and (folder / "trace.npz").is_file():
+        with suppress(ValueError):
+            row = replace(row, others={**row.others, **_times_of(load_run(folder))})
     saved = {"loss": row.loss, "train_loss": row.get("train_loss"), **row.extra}
     upgraded = dict(saved)
     with suppress(AttributeError, KeyError, OSError, TypeError, ValueError):
@@ -222,14 +238,6 @@ def as_shown(rows: Sequence[Row], hidden: Collection[str] = ()) -> list[Row]:
     return [replace(row, values=shown(row.values)) for row in rows]
 
 
-def parse_numbers(texts: Sequence[str]) -> list[float]:
-    """Parse the texts if all are finite numbers, and otherwise return []."""
-    with suppress(ValueError):
-        numbers = list(map(float, texts))
-        return numbers if all(map(math.isfinite, numbers)) else []
-    return []
-
-
 def write_csv(rows: Sequence[Row], path: Path | str) -> None:
     """Write one CSV row per cell with its settings, metrics and error."""
     write_rows(Path(path), *csv_table(rows))
@@ -240,7 +248,7 @@ def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
     fields = [*ROW_METRICS, "error"]
     extra = list(dict.fromkeys(name for row in rows for name in row.extra))
     leading = ["cell", *rows[0].values, *fields]
-    trailing = [*OTHER_METRICS, "stop", "shortfall", "error_kind"]
+    trailing = [*OTHER_METRICS, "stop", "shortfall", "error_kind", *TIME_METRICS]
     # Prefix a problem's own metric if another column already has its name.
     extra_names = [f"metric.{name}" if name in (*leading, *trailing) else name for name in extra]
     return [*leading, *extra_names, *trailing], [
@@ -253,6 +261,7 @@ def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
             row.stop,
             row.shortfall,
             error_fields(row.error)["error_kind"],
+            *(row.others.get(name, math.nan) for name in TIME_METRICS),
         ]
         for row in rows
     ]

@@ -12,8 +12,9 @@ from ...experiments.metrics import higher_is_better
 from ...runs.curves import OFF_TARGET, UNUSED_WORK, metric_label
 from ...runs.naming import setting_label
 from ...runs.outcome import MISSED_TARGET
+from ..rows.lines import parse_numbers
 from ..rows.target import METRIC_MODES
-from .row import OTHER_METRICS, ROW_METRICS, Group, Row, parse_numbers
+from .row import OTHER_METRICS, ROW_METRICS, TIME_METRICS, Group, Row
 
 
 @dataclass(frozen=True)
@@ -24,11 +25,13 @@ class Selection:
         tuned: all swept values of each selected setting.
         combinations: the values of the other settings, also where no choice remained.
         metric: what selected them, unless it was the accuracy or else the loss.
+        along: the linked and inner settings that changed with the selected ones.
     """
 
     tuned: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     combinations: Sequence[tuple[str, ...]] = ()
     metric: str | None = None
+    along: Collection[str] = ()
 
     @property
     def note(self) -> str:
@@ -38,18 +41,23 @@ class Selection:
         return names and f"These same runs selected the {names}{by}, so the results are optimistic."
 
     def values_of(self, row: Row) -> dict[str, str]:
-        return {name: row.values[name] for name in self.tuned}
+        return {name: row.values[name] for name in self.tuned if row.values[name]}
 
     def edges_of(self, row: Row) -> list[str]:
         """Return the tuned settings whose value in a row is the lowest or highest swept number.
 
         Zero is no edge, since a setting such as the momentum has no lower value.
         """
-        return [name for name, ends in self._ends.items() if float(row.values[name]) in ends]
+        values = self.values_of(row)
+        return [
+            name
+            for name in values
+            if name in self._ends and float(values[name]) in self._ends[name]
+        ]
 
     @cached_property
     def _ends(self) -> dict[str, set[float]]:
-        grids = {name: parse_numbers(texts) for name, texts in self.tuned.items()}
+        grids = {name: parse_numbers([*filter(None, texts)]) for name, texts in self.tuned.items()}
         return {name: {min(grid), max(grid)} - {0} for name, grid in grids.items() if grid}
 
 
@@ -76,7 +84,7 @@ def known_mode(metric: str) -> str:
         return mode
     if higher_is_better(metric):
         return "max"
-    if metric in (*ROW_METRICS, *OTHER_METRICS):
+    if metric in (*ROW_METRICS, *OTHER_METRICS, *TIME_METRICS):
         return "min"
     raise ValueError(
         f"best: cannot tell whether higher or lower {metric} is better; "
