@@ -38,7 +38,7 @@ def test_accelerator_cases_pass_on_the_stand_in_device(pytestconfig, tmp_path):
         "OFFBEAT_STAND_IN": str(build(cache.mkdir("stand-in") if cache else tmp_path)),
         "PYTHONPATH": os.pathsep.join([str(root), *sys.path]),
     }
-    names = "cases.py", "own_problems.py", "lanes.py", "stock_datasets.py", "jobs.py"
+    names = "cases.py", "own_problems.py", "lanes.py", "losses.py", "stock_datasets.py", "jobs.py"
     files = [HERE / name for name in names]
     command = [sys.executable, "-m", "pytest", *files, "--tb=short"]
     command += ["-p", "no:cacheprovider", "--basetemp", tmp_path / "cases"]

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ..problems import Problem
-from ..problems.supervised import on_device_of
+from ..problems.moved_loss import moved_tensors
 from .baseline import MODEL, Baseline
 from .packing import Packed, unpack
 
@@ -23,17 +23,18 @@ def roots_of(
 ) -> dict[str, Any]:
     """Return the objects that may keep state: the problem's loss, penalty and so on, and `module`.
 
-    The model is last, so that the other paths do not depend on whether there is one. Without a
-    `device`, the loss is the user's own object, and never its copy on a device.
+    The model is last, so that the other paths do not depend on whether there is one. On a `device`,
+    the copies of the loss's tensors take the paths of the originals.
     """
     roots: dict[str, Any] = {
         name: value
         for name, value in vars(problem).items()
         if callable(value) and name not in _NOT_IN_A_GRADIENT
     }
-    if "loss_function" in roots and device is not None:
-        outputs = torch.empty(0, device=device)
-        roots["loss_function"] = on_device_of(outputs, roots["loss_function"])
+    loss = roots.get("loss_function")
+    if isinstance(loss, nn.Module) and device is not None:
+        for name, tensor in moved_tensors(loss, device).items():
+            roots[f"loss_function.{name}"] = tensor
     return roots | {MODEL: module}
 
 
