@@ -21,6 +21,7 @@ from ..util.errors import user_code_location
 from ..util.random_state import comparable_random_state
 from ..util.torch_private import ACCUMULATION_HOOKS
 from .determinism import fork_generators, seeded
+from .edited_samples import require_unedited_samples
 from .loading import BatchLoader
 from .loss_scaling import needs_scaling
 from .side_effects import gradient_leaves, graph_nodes, written_parameters
@@ -79,6 +80,7 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     """
     name = type(problem).__name__
     _require_data_and_batch_norm(name, module, data)
+    require_unedited_samples(data)
     loader = BatchLoader(data, str(_device(module)))
     inputs, _ = loader.read(minibatch_indices(problem, data.train), seed=0)
     second_indices = minibatch_indices(problem, data.train, problem._pass_size)
