@@ -181,7 +181,7 @@ def test_a_constant_in_an_objective_does_not_make_it_barely_trained(optimum):
 def test_the_typed_settings_are_those_of_an_experiment_with_the_types_of_simulate():
     typed, simulated = map(typing.get_type_hints, (SharedSettings, offbeat.simulate))
     assert {"method", "problem", *typed} == set(EXPERIMENT_FIELDS)
-    shared = typed.keys() - {"inject", "data_version"}
+    shared = typed.keys() - {"inject", "data_version", "evaluate_in_step"}
     assert {name: typed[name] for name in shared} == {name: simulated[name] for name in shared}
 
 

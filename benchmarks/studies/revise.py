@@ -15,7 +15,7 @@ from pathlib import Path
 from offbeat.cli import main as offbeat
 from offbeat.studies import Study, load_results, load_study
 from offbeat.studies.adapting.parts import prerequisites
-from offbeat.studies.budget_rule import PUBLISHED_AS_COMPLETED
+from offbeat.studies.budget_rule import PUBLISHED_AS_COMPLETED, PUBLISHED_IN_STEP
 from offbeat.studies.design import design_digest
 from offbeat.studies.measures import Measurements
 from offbeat.studies.saved import MANIFEST, save_results
@@ -82,8 +82,10 @@ if __name__ == "__main__":
     if action == "publish":
         publish(path, parts, directory)
     else:
-        # Outside the catalog, the default would be "completed" for every study.
+        # Outside the catalog, every study would have the default rules.
         rule = "completed" if name in PUBLISHED_AS_COMPLETED else "begun"
         options = ["--budget.counts", rule, "--out", directory, *options]
+        if name not in PUBLISHED_IN_STEP:
+            options += ["--evaluate_in_step", "false"]
         sys.argv[1:] = ["study", str(path), "--part", ",".join(parts), *options]
         sys.exit(offbeat())

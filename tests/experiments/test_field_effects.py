@@ -46,6 +46,7 @@ ANSWERS = {
     "device": ("cuda", Y, N, Y, N, N),
     "inject": (True, N, N, N, N, N),
     "evaluate_train": (0, N, N, N, N, N),
+    "evaluate_in_step": (False, N, N, N, N, N),
     "full_batch": (True, Y, N, N, Y, N),
     "delay": (2, Y, Y, N, N, N),
     "delay_std": (1.0, Y, Y, N, N, N),

@@ -8,7 +8,7 @@ import pytest
 
 from offbeat.grid.executor import Execution
 from offbeat.studies import load_results
-from offbeat.studies.budget_rule import rule_of
+from offbeat.studies.budget_rule import is_in_step, rule_of
 from offbeat.studies.grid import select_one
 from offbeat.studies.measures import Measurements, Observation
 from offbeat.studies.store import open_store
@@ -39,7 +39,8 @@ def test_retraining_a_published_run_gives_its_published_values(name, selector, m
     published = load_results(name)
     study = published.study
     first, second, *_ = published.data.runs(study.part_of(selector), select_one(study, selector))
-    with open_store(tmp_path, Execution(), lambda _: None, rule_of(study, tmp_path)) as store:
+    rule, in_step = rule_of(study, tmp_path), is_in_step(study, tmp_path)
+    with open_store(tmp_path, Execution(), lambda _: None, rule, in_step=in_step) as store:
         [record] = store.run([first.cell])
         data, run = Measurements(study), Observation(first.cell, record, store.folder(first.cell))
         values = {measure: data.value(run, measure) for measure in measures}

@@ -16,7 +16,7 @@ from ..problems import CSV, CharacterText
 from ..problems.data_versions import DataVersion
 from ..textio.text import DataError, read_text
 from .budget_rule import saved_rule, varies_rule, with_rule
-from .config_diff import BACKWARD_SETTING, settings
+from .config_diff import BACKWARD_SETTING, IN_STEP_SETTING, settings
 from .experiment import Experiment
 
 
@@ -31,6 +31,7 @@ class Conventions:
         counts: its `budget.counts`, or None if its runs each have their own.
         backward: the `cluster.backward` of the runs that set none.
         device: the device of a call that names none.
+        evaluate_in_step: that setting, for the runs that leave it open.
         evaluates_frequently: whether even a costly model is evaluated 30 times.
         holds_out_evenly: whether each hold-out of a `Supervised` has evenly spaced samples.
         predates_clean_data: whether no run has data version 6, including those yet to be added.
@@ -43,6 +44,7 @@ class Conventions:
     counts: str | None = None
     backward: float | None = None
     device: str | None = None
+    evaluate_in_step: bool | None = None
     evaluates_frequently: bool = False
     holds_out_evenly: bool = False
     predates_clean_data: bool = False
@@ -60,6 +62,7 @@ class Conventions:
             backward=flat.get(BACKWARD_SETTING),
             device=config.get("device"),
             balances_in_turn=bool(flat.get("partition.in_turn")),
+            evaluate_in_step=config.get(IN_STEP_SETTING),
         )
 
     def apply(self, experiment: Experiment) -> Experiment:
@@ -72,6 +75,8 @@ class Conventions:
         if self.backward is not None and experiment.cluster.backward is None:
             cluster = replace(experiment.cluster, backward=self.backward)
             experiment = replace(experiment, cluster=cluster)
+        if self.evaluate_in_step is False and experiment.evaluate_in_step is None:
+            experiment = replace(experiment, evaluate_in_step=False)
         if self.evaluates_frequently and experiment._evaluations == "auto":
             experiment = replace(experiment, _evaluations="frequent")
         return with_rule(experiment, self.counts, self.source) if self.counts else experiment

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..experiments.config_diff import files_of, without_folders
+from ..experiments.config_diff import IN_STEP_SETTING, files_of, without_folders
 from ..experiments.experiment import Experiment
 from ..experiments.serialization import to_config
 from ..runs.run import Metrics
@@ -182,6 +182,7 @@ def _folder_name(task: Task[Any], experiment: Experiment) -> str:
     config = to_config(experiment, print_numbers=True)
     if not experiment.cluster.backward:  # The names of saved screenings do not depend on a 0.
         config["cluster"].pop("backward", None)
+    config.pop(IN_STEP_SETTING, None)  # Nor on this, which a directory cannot change.
     sources = [file.read_bytes() for file in files_of(config)]
     identity = task.folder and task.folder.name, without_folders(config), sources
     return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]

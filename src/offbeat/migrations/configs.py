@@ -87,6 +87,17 @@ def _write_out_balancing(settings: Config) -> None:
             arguments["in_turn"] = True
 
 
+def _write_out_evaluation_rule(settings: Config) -> None:
+    """Releases up to 0.21 evaluated all workers at one moment, whichever step each had reached."""
+    if is_saved(settings):
+        settings["evaluate_in_step"] = False
+
+
+def _write_out_rules(settings: Config) -> None:
+    _write_out_balancing(settings)
+    _write_out_evaluation_rule(settings)
+
+
 CONFIG = Format(
-    version=4, steps={2: _write_out_defaults, 3: _write_out_encoding, 4: _write_out_balancing}
+    version=4, steps={2: _write_out_defaults, 3: _write_out_encoding, 4: _write_out_rules}
 )

@@ -17,6 +17,11 @@ def _add_rules(marker: dict[str, Any]) -> None:
     marker["backward"] = 0.0  # Up to release 0.19, all-reduce did not overlap by default.
 
 
+def _add_evaluation_rule(marker: dict[str, Any]) -> None:
+    """Releases up to 0.21 evaluated all workers at one moment."""
+    marker["evaluate_in_step"] = False
+
+
 def _add_choices(results: dict[str, Any]) -> None:
     """Results up to release 0.19 have no design file. `studies/catalog/earlier` has theirs."""
     results["choices"] = None
@@ -29,5 +34,5 @@ def marker_of(content: Any) -> dict[str, Any]:
 
 
 STUDY = Format(version=1)
-STUDY_DIRECTORY = Format(version=2, steps={2: _add_rules})
+STUDY_DIRECTORY = Format(version=3, steps={2: _add_rules, 3: _add_evaluation_rule})
 STUDY_RESULTS = Format(version=2, steps={2: _add_choices})

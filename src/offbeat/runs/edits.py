@@ -13,6 +13,7 @@ from ..experiments.config_diff import (
     BACKWARD_SETTING,
     COMPUTATION_SETTINGS,
     COUNTS_SETTING,
+    IN_STEP_SETTING,
     differing_settings,
     is_within,
     settings,
@@ -25,6 +26,7 @@ from ..experiments.identity.variable_record import variable_change
 from ..migrations.printed_values import keep_printed_numbers
 from ..util.notices import with_advice
 from .budget_rule import depends_on_rule
+from .evaluation_rule import is_in_step, mixed_evaluation_notes
 from .origins import origin_of
 from .outcome import History
 
@@ -33,6 +35,7 @@ _VERSIONS = "Runs with equal settings are separate versions, since {}."
 _BY_CODE = _VERSIONS.format("their code or parameter shapes differ")
 _BY_VARIABLE = _VERSIONS.format("their code read other values of a variable")
 _BY_LOSS = _VERSIONS.format("the settings of their loss modules differ")
+_BY_RULE = _VERSIONS.format(f"they differ in {IN_STEP_SETTING}")
 RESULT_NOTE = _VERSIONS.format("one seed gave different results")
 ORDER_NOTE = with_advice(
     f"{RESULT_NOTE} Their order decided which are averaged",
@@ -53,8 +56,9 @@ def split_at_edits(
 
     Versions are in order of appearance, or as their sweep or comparison lists them.
 
-    Runs are separate versions if their code, loss or variables differ, if a sweep or comparison
-    gave them different functions or data, or if simulations with one seed have different results.
+    Runs are separate versions if their code, loss, variables or `evaluate_in_step` differ, if a
+    sweep or comparison gave them different functions or data, or if simulations with one seed have
+    different results.
     Variables do not separate a group that `is_named` by the user. Nor does data alone, so each seed
     may draw its own split. Code that a function imports in its body is not compared. Different
     seeds may also differ in the `COMPUTATION_SETTINGS`, such as `threads`.
@@ -67,16 +71,18 @@ def split_at_edits(
     by_code = [part for row in rows.values() for part in _join(runs, row, _differ_in_code)]
     by_loss = _split(runs, by_code, _differ_in_loss)
     by_variable = by_loss if is_named else _split(runs, by_loss, _variable_change)
+    by_rule = _split(runs, by_variable, lambda one, other: is_in_step(one) != is_in_step(other))
     versions = [
         version
-        for part in by_variable
+        for part in by_rule
         for version in _join(runs, _repetitions(runs, part), _differ_in_result)
     ]
     notes = [_VERSIONS.format(f"they differ in {', '.join(varied)}")] if varied else []
     notes += [_BY_CODE] if len(by_code) > len(rows) else []
     notes += [_BY_LOSS] if len(by_loss) > len(by_code) else []
     notes += [_BY_VARIABLE] if len(by_variable) > len(by_loss) else []
-    if len(versions) > len(by_variable):
+    notes += [_BY_RULE] if len(by_rule) > len(by_variable) else []
+    if len(versions) > len(by_rule):
         sources = [{origins[k].source for k in version} for version in versions]
         are_whole = all(len(each) == 1 and None not in each for each in sources)
         notes.append(RESULT_NOTE if are_whole else ORDER_NOTE)
@@ -202,7 +208,7 @@ def machine_notes(runs: Sequence[History]) -> list[str]:
 
     For example, one seed may have run under two releases of PyTorch, which can draw other weights.
     """
-    notes: list[str] = []
+    notes = mixed_evaluation_notes(runs)
     releases = defaultdict[int, set[str]](set)
     for run in runs:
         if version := _versions_of(run).get("torch"):
@@ -237,6 +243,7 @@ def comparable_settings(
     for run in runs:
         flat = {"mode": run.mode} | settings(run.description.config)
         flat.pop("problem.save_frozen", None)  # It changes only what is stored.
+        flat.pop(IN_STEP_SETTING, None)  # `split_at_edits` separates the runs that it affects.
         for name, value in flat.items():
             if "at 0x" in repr(value):
                 flat[name] = first.setdefault(without_addresses([name, value]), value)

@@ -38,6 +38,7 @@ class SharedSettings(TypedDict, total=False):
     device: str | torch.device | None
     inject: bool
     evaluate_train: int | None
+    evaluate_in_step: bool | None
     full_batch: bool
     delay: int
     delay_std: float

@@ -65,6 +65,8 @@ class Post:
         """Creates a receiver that does not exist yet, if workers are built on demand."""
         self._clone = Cloner().clone
         self.bytes_sent = 0
+        self.sent_by = [0] * len(hosts)
+        """Each node's share of `bytes_sent`."""
         self.lost: list[tuple[int, int, Any]] = []
         self._outages = Outages(cluster, max(hosts) + 1)
         self._queues = Queues(self.network, self._outages, clock, self._begin_waiting)
@@ -114,6 +116,7 @@ class Post:
     def _submit(self, transfer: Transfer) -> None:
         if transfer.here != transfer.there:
             self.bytes_sent += transfer.size
+            self.sent_by[transfer.source] += transfer.size
             if self._queues.must_wait(transfer):
                 transfer.link.waiting += 1
                 self._queues.put(transfer)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from ..experiments.experiment import Experiment
 from ..experiments.metrics import Metrics
@@ -38,27 +38,36 @@ FREQUENT_LIMITS = Limits(ratio=3, small_work=1.5e11)
 """The limits of saved work that began with them."""
 
 
+class Position(Protocol):
+    """The part of a row that decides when the next is due."""
+
+    @property
+    def samples(self) -> int: ...
+    @property
+    def seconds(self) -> float: ...
+
+
 def next_evaluation(
-    experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics], *, is_frequent: bool
+    experiment: Experiment, evaluation: Evaluation, last: Position, rows: int, *, is_frequent: bool
 ) -> int:
-    """Return the sample count at which the evaluation after `rows` is due."""
-    budget, samples, cost = experiment.budget, rows[-1].samples, evaluation.samples
+    """Return the sample count at which an evaluation is due, after `rows` that end with `last`."""
+    budget, samples, cost = experiment.budget, last.samples, evaluation.samples
     due = experiment._evaluation_after(samples)
     if not evaluation.policy.adapts_schedule:
         return due
     limits = FREQUENT_LIMITS if is_frequent else LIMITS
-    count = _reduced_count(experiment, evaluation, rows[-1], limits)
+    count = _reduced_count(experiment, evaluation, last, limits)
     if count is not None:
-        remaining = _expected_samples(experiment, rows[-1]) - samples
-        due = max(due, samples + remaining / max(1, count + 1 - len(rows)))
+        remaining = _expected_samples(experiment, last) - samples
+        due = max(due, samples + remaining / max(1, count + 1 - rows))
     if budget.train_loss is not None:
         first = 2 * experiment.batch_size * experiment.cluster.workers
         if not _is_small(evaluation, limits):  # Wait until the run can afford an evaluation.
             first = max(first, cost / limits.ratio)
         due = min(due, max(first, 2 * samples))
     may_end_anytime = budget.train_loss is not None or budget.seconds is not None
-    if may_end_anytime and len(rows) >= MIN_COUNT and not _is_small(evaluation, limits):
-        due = max(due, (len(rows) + 2) * cost / limits.ratio)  # The next and the last one must fit.
+    if may_end_anytime and rows >= MIN_COUNT and not _is_small(evaluation, limits):
+        due = max(due, (rows + 2) * cost / limits.ratio)  # The next and the last one must fit.
     return math.ceil(due)
 
 
@@ -93,7 +102,7 @@ def _is_small(evaluation: Evaluation, limits: Limits) -> bool:
 
 
 def _reduced_count(
-    experiment: Experiment, evaluation: Evaluation, last: Metrics, limits: Limits
+    experiment: Experiment, evaluation: Evaluation, last: Position, limits: Limits
 ) -> int | None:
     """Return the number of evaluations after the start, or None if the usual are affordable."""
     total = _expected_samples(experiment, last)
@@ -103,7 +112,7 @@ def _reduced_count(
     return None if is_usual else count
 
 
-def _expected_samples(experiment: Experiment, last: Metrics) -> float:
+def _expected_samples(experiment: Experiment, last: Position) -> float:
     """Return the samples of the whole budget. A time limit is extrapolated, and starts at 0."""
     total, seconds = experiment.gradients * experiment.batch_size, experiment.budget.seconds
     if seconds is None:

@@ -117,6 +117,7 @@ class ModelledCollectives:
         self.post.bytes_sent += sum(price.sent)
         kind = self.trace.kind("all_reduce")
         for i, (task, _, _) in enumerate(members):
+            self.post.sent_by[group[i]] += price.sent[i]
             finished = price.finished[i]
             if len(group) > 1:
                 to, size = group[price.first_to[i]], price.sent[i]

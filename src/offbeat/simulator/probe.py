@@ -117,7 +117,7 @@ class _Beginning(Simulation):
     """A simulation that ends after `STEPS` minibatches per worker, and has no metrics."""
 
     def _evaluate(self, *, final: bool = False) -> None:
-        pass
+        self._same_step.turn_off()  # It would copy workers for nothing.
 
     def check_schedule(self) -> None:
         """Accept any schedule, since saved work may have trained with it."""

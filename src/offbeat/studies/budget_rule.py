@@ -1,4 +1,4 @@
-"""Choose the `budget.counts` of a study's runs. A study directory keeps its first one."""
+"""Choose the `budget.counts` and `evaluate_in_step` of a study. A directory keeps its first."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import os
 from pathlib import Path
 
 from ..experiments.budget_rule import require_rule, say_rule_is_kept
-from ..experiments.config_diff import COUNTS_SETTING
+from ..experiments.config_diff import COUNTS_SETTING, IN_STEP_SETTING
 from .schema import CATALOG, Study, StudyError
-from .store import MARKER_FILE, directory_settings
+from .store import MARKER_FILE, directory_settings, read_marker
 
 PUBLISHED_AS_COMPLETED = ("compensation", "one-pass", "regularization", "schedules", "stragglers")
 """The included results of all other built-in studies count begun gradients."""
+PUBLISHED_IN_STEP = ("topology",)
+"""The included results of all other built-in studies evaluated their workers at one moment."""
 
 
 def rule_of(study: Study, directory: Path, default: str | None = None) -> str:
@@ -35,7 +37,17 @@ def rule_of(study: Study, directory: Path, default: str | None = None) -> str:
     return saved
 
 
+def is_in_step(study: Study, directory: Path) -> bool:
+    """Return the default of `evaluate_in_step` for the study's runs in `directory`."""
+    default = not _is_published(study) or study.name in PUBLISHED_IN_STEP
+    return read_marker(directory).get(IN_STEP_SETTING, default)
+
+
 def _default_rule(study: Study) -> str:
-    """Return the rule of a built-in study's included results, if it has its own problem."""
-    is_published = study.path.parent == CATALOG and "problem" not in study.overrides
-    return "begun" if is_published and study.name not in PUBLISHED_AS_COMPLETED else "completed"
+    is_begun = _is_published(study) and study.name not in PUBLISHED_AS_COMPLETED
+    return "begun" if is_begun else "completed"
+
+
+def _is_published(study: Study) -> bool:
+    """Return whether a study is built in and has its own problem, as in its included results."""
+    return study.path.parent == CATALOG and "problem" not in study.overrides

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ..experiments.config_diff import COUNTS_SETTING
+from ..experiments.config_diff import COUNTS_SETTING, IN_STEP_SETTING
 from ..experiments.serialization import to_config
 from ..migrations.studies import STUDY
 from ..textio import yaml12
@@ -36,8 +36,9 @@ def has_design(study: Study, saved_digest: str) -> bool:
 
 def _design(study: Study) -> dict[str, Any]:
     prose = {"measures": {"__all__": {"label", "unit"}}}
+    rules = COUNTS_SETTING, IN_STEP_SETTING
     without_rule = {
-        field: {k: v for k, v in getattr(study, field).items() if k != COUNTS_SETTING}
+        field: {k: v for k, v in getattr(study, field).items() if k not in rules}
         for field in ("settings", "overrides")
     }
     return study.model_copy(update=without_rule).model_dump(

@@ -19,7 +19,7 @@ from ..results.ranking.effects import MIN_SEEDS, Values, estimate
 from ..simulator.isolation import outside_callers_modes
 from ..util.progress import count_runs
 from .adapting.parts import with_parts
-from .budget_rule import rule_of
+from .budget_rule import is_in_step, rule_of
 from .cells import Planner, mapping_in
 from .earlier_tables import replacing_tables
 from .execute import run_part
@@ -127,10 +127,13 @@ def run_entry(
     searches = list(saved.searches)
     rule = rule_of(study, Path(directory), default=rule_of(study, saved.directory))
     backward = read_marker(saved.directory).get("backward")
+    in_step = is_in_step(study, saved.directory)
     total_runs = sum(sum(run_counts[name]) for name in entry_only.selected)
     with (
         count_runs(progress or False, study.name, total_runs) as advance,
-        open_store(Path(directory), Execution(**execution), advance, rule, backward) as store,
+        open_store(
+            Path(directory), Execution(**execution), advance, rule, backward, in_step=in_step
+        ) as store,
     ):
         for name in entry_only.selected:
             with locate_errors(study, f"parts.{name}"):

@@ -16,6 +16,7 @@ from typing import Any
 from ....experiments.config_diff import (
     BACKWARD_SETTING,
     COUNTS_SETTING,
+    IN_STEP_SETTING,
     differing_settings,
     format_setting,
     settings,
@@ -204,8 +205,9 @@ class RemoteMachines:
         """Return the reason to reject this offer, or None to accept it."""
         theirs = settings(without_folders(offer.experiment))
         differences = differing_settings(self._settings, theirs)
-        # A resumed coordinator may keep both. `Start` has the rule, and real runs ignore overlap.
-        differences = [n for n in differences if n not in (COUNTS_SETTING, BACKWARD_SETTING)]
+        # A resumed coordinator may keep these. `Start` has the first; real runs ignore the rest.
+        kept = COUNTS_SETTING, BACKWARD_SETTING, IN_STEP_SETTING
+        differences = [name for name in differences if name not in kept]
         if differences:
             name = differences[0]
             there, here = (format_setting(flat, name) for flat in (self._settings, theirs))
