@@ -21,6 +21,8 @@ from ..problems.seeding import GlobalRandomState
 
 CHECKED_SAMPLES = 6
 """A random edit, such as a flip, spares some samples."""
+MAX_SEARCHED = 1000
+"""The longest container in which generators are sought."""
 _verdicts: Any = WeakIdKeyDictionary()
 """Whether each dataset edits its samples."""
 
@@ -46,8 +48,16 @@ def _is_edited(split: DatasetSplit) -> bool:
     return False
 
 
+class _OutsideData(Reachable):
+    """Skips long containers, such as a list of a million files, which would take seconds."""
+
+    def digest(self, value: Any, *, files: bool = True) -> int:
+        is_data = isinstance(value, list | tuple | dict) and len(value) > MAX_SEARCHED
+        return 0 if is_data else super().digest(value, files=files)
+
+
 def _edits_samples(split: DatasetSplit) -> bool:
-    generators = Reachable(split.dataset).generators
+    generators = _OutsideData(split.dataset).generators
 
     def read(index: int) -> list[Any]:
         # With the same random numbers, a sample's own buffer gets the same values again.
