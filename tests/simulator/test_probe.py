@@ -21,6 +21,7 @@ from offbeat.methods import AllReduceSGD, AsyncSGD
 from offbeat.problems import Split, Supervised
 from offbeat.schedule import Schedule
 from offbeat.simulator.probe import changed_beginning, probe
+from offbeat.simulator.probe_record import Variant, check_probes
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 Y = X[:, :2].argmax(1)
@@ -165,6 +166,15 @@ class Autocast(nn.Sequential):
     def forward(self, x):
         with torch.autocast("cpu"):
             return super().forward(x).float()
+
+
+def test_an_earlier_run_that_tracked_its_hold_out_was_probed_without_it(monkeypatch):
+    record, _ = check_probes({}, [Variant(experiment())])
+    record["probes"][0]["machine"] = 0
+    tracked = Variant(replace(experiment(), track=["validation"], data_version=1))
+    assert check_probes(record, [tracked])[1] is None
+    monkeypatch.setenv("MOMENTUM", "0.9")
+    assert "changed the first steps" in check_probes(record, [tracked])[1]
 
 
 def test_half_precision_has_a_wider_tolerance():

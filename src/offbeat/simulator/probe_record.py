@@ -13,6 +13,7 @@ from typing import NamedTuple
 from ..experiments.experiment import Experiment
 from ..experiments.identity.input_record import InputRecord, record_inputs, settings_checksum
 from ..experiments.overrides import replaced
+from ..problems.supervised import DEFAULT_FRACTION, Supervised
 from .kept_variables import keeping_variables
 from .probe import Probe, changed_beginning, probe
 
@@ -97,13 +98,31 @@ def check_probes(
                     if old["settings"] == settings or old["machine"] != now["machine"]
                 ]
                 change = changed_beginning(olds, now, experiment)
+                is_foreign = all(old["machine"] != now["machine"] for old in olds)
+                if change and is_foreign and _begins_as_before(olds, experiment):
+                    change = None
             if change:
                 subject = f" of {name}" if name else ""
                 return record, f"a file, library or variable changed the {change}{subject}"
-            if all(old["machine"] != now["machine"] for old in olds):
+            if is_foreign:
                 entry = _SavedProbe(name=name, numbers=dict(numbers), settings=settings, **now)
                 probes.append(entry)
     return record | {"probes": probes}, None
+
+
+def _begins_as_before(olds: Sequence[Probe], experiment: Experiment) -> bool:
+    """Return whether the saved probes match one that follows the rules of an earlier release."""
+    candidates: list[Experiment] = []
+    problem = experiment.problem
+    is_tracked = "validation" in experiment.track and experiment.data_version is None
+    if is_tracked and isinstance(problem, Supervised) and problem.validation == DEFAULT_FRACTION:
+        # Without `track`, the probe of such a run had no hold-out.
+        candidates.append(replace(experiment, problem=problem._with_validation(None), track=()))
+    for candidate in candidates:
+        earlier = probe(candidate)
+        if earlier and not changed_beginning(olds, earlier, candidate):
+            return True
+    return False
 
 
 def _probed_before(saved: Sequence[_SavedProbe], members: Sequence[Variant]) -> list[Variant]:
