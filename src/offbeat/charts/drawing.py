@@ -469,6 +469,7 @@ def _draw_dots(
     heights = [s.name for s in panel.series if s.marks and not isinstance(s.name, str)]
     if is_wide(heights):
         axes.set_yscale("log")
+        axes.set_ylabel(axis_label(axes.get_ylabel(), log=True))
         _set_log_ticks(axes.yaxis, min(heights), max(heights))
     return image
 

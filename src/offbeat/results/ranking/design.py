@@ -16,6 +16,7 @@ from ...runs.curves import PERCENT_METRICS, caveats, is_percent, metric_label
 from ...runs.naming import setting_label
 from ...runs.outcome import BARELY_TRAINED, MISSED_TARGET, barely_trained, summarize_labels
 from ...util.errors import Failure, failure_of
+from ...util.long_lists import ShortLists
 from ..rows.columns import inner_of_rows
 from ..rows.entries import Entry, final_metrics, in_listed_order
 from ..rows.frames import text_settings
@@ -179,7 +180,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         titles |= {name: metric_label(name).replace("target", goal) for name in _TO_TARGET.values()}
     methods = [record.varied["method"] for record in records]
     is_named = len(set(methods)) > 1 or table.methods_note
-    method = "" if is_named else f"Method: {methods[0]}"
+    method = "" if is_named else f"Method: {ShortLists()(methods[0])}"
     sentences = filter(None, [method, table.setup, table.training])
     main = table.measure
     if comparison.goal.is_default and all(record.is_swept for record in records):

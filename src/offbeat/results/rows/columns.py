@@ -6,6 +6,7 @@ They come from the settings of the runs, so no file stores them.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -23,6 +24,8 @@ from .entries import Entry
 from .provenance import Values
 from .settings import BATCH_SIZE
 
+_NUMBER_ARGUMENT = re.compile(r"(\w+)=(-?\d*\.?\d+(?:e[+-]?\d+)?)[,)]")
+
 
 def inner_of_rows(entries: Sequence[Entry], varied: Sequence[Collection[str]]) -> list[Values]:
     """Return the `inner_settings` of a comparison's rows, without those that a row tuned."""
@@ -36,30 +39,40 @@ def inner_of_rows(entries: Sequence[Entry], varied: Sequence[Collection[str]]) -
     return found
 
 
-def inner_settings(owners: Collection[str], runs: Sequence[Description | None]) -> list[Values]:
+def inner_settings(
+    owners: Collection[str], runs: Sequence[Description | Values | None]
+) -> list[Values]:
     """Return each run's values of the settings within `owners` that differ between the runs.
 
     A run lacks the settings that its classes do not have, and a setting must differ between the
-    runs that have it.
+    runs that have it. A run that saved no settings may be given by the texts of its `owners`.
     """
-    known = [run for run in runs if run is not None]
-    stated = [_stated(run, owners) for run in known]
-    names = dict.fromkeys(name for values in stated for name in values)
-    columns: dict[str, list[str]] = {}
-    flats = [settings(run.config) for run in known] if names else []
-    for name in names:
+    stated: list[Values] = []
+    flats: list[dict[str, Any]] = []
+    for run in runs:
+        is_saved = isinstance(run, Description)
+        stated.append(_stated(run, owners) if is_saved else _spelled(run or {}))
+        flats.append(settings(run.config) if is_saved and owners else {})
+    found: list[Values] = [{} for _ in runs]
+    for name in dict.fromkeys(name for values in stated for name in values):
         texts = [
-            values.get(name) or _default_text(flat, name)
+            values.get(name) or (_default_text(flat, name) if flat else NOT_SET)
             for values, flat in zip(stated, flats, strict=True)
         ]
-        has_address = any(" at 0x" in text for text in texts)
-        if len({*texts} - {NOT_SET}) > 1 and not has_address:
-            columns[name] = texts
-    found = (
-        {name: texts[k] for name, texts in columns.items() if texts[k] != NOT_SET}
-        for k in range(len(known))
-    )
-    return [{} if run is None else next(found) for run in runs]
+        if len({*texts} - {NOT_SET}) > 1 and not any(" at 0x" in text for text in texts):
+            for values, text in zip(found, texts, strict=True):
+                values |= {} if text == NOT_SET else {name: text}
+    return found
+
+
+def _spelled(texts: Values) -> Values:
+    """Return the numbers in texts such as "SGD(lr=0.1)". Nested calls are not read."""
+    return {
+        f"{owner}.{key}": label(float(number))
+        for owner, text in texts.items()
+        if text.count("(") == 1
+        for key, number in _NUMBER_ARGUMENT.findall(text)
+    }
 
 
 def _stated(run: Description, owners: Collection[str]) -> Values:
