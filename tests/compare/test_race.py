@@ -146,7 +146,7 @@ def test_a_race_cannot_stop_trials_early():
 
 
 @pytest.mark.linux
-@pytest.mark.parametrize("option", ["--tune race", "--tuning_seeds 7"])
+@pytest.mark.parametrize("option", ["--tune race", "--tune walk", "--tuning_seeds 7"])
 def test_a_script_has_no_race_or_tuning_seeds(option, capsys):
     assert main(f"compare DiLoCo --workers 2 --script train.py {option}".split()) == 2
     assert "does not apply to --script" in capsys.readouterr().err

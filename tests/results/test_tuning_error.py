@@ -76,6 +76,14 @@ def test_a_time_uses_logarithms_and_requires_the_same_target():
     assert tuning_error(missed, theirs, "seconds_to_target") is None
 
 
+def test_a_walk_adds_a_quarter_of_the_step_below_its_leader():
+    walk = Request(metric="accuracy", tune="walk")
+    ours = row({0.03: [0.78], 0.1: [0.9], 0.3: [0.89]}, request=walk, rate=0.18)
+    assert tuning_error(ours, THEIRS, "accuracy") == pytest.approx(0.05)
+    assert tuning_error(ours, ours, "accuracy") == 0
+    assert tuning_error(replace(ours, rate=0.03), THEIRS, "accuracy") is None
+
+
 def test_the_luck_of_rows_that_train_alike_cancels():
     assert tuning_error(row(OURS), row(OURS), "accuracy") == 0
     other = replace(row(OURS), trials=[replace(t, loss=2 * t.loss) for t in row(OURS).trials])
@@ -146,7 +154,8 @@ def test_the_advised_rates_refine_each_row_and_keep_its_neighbors():
     ("request_changes", "remedy"),
     [
         ({}, "Finer rates would help more than seeds: try rates=["),
-        ({"is_sampled": True}, "More trials, in a new directory, would"),
+        ({"tune": "optuna"}, "More trials, in a new directory, would"),
+        ({"tune": "walk"}, "Setting tune to race, in a new directory, would"),
     ],
 )
 def test_an_interval_that_tuning_leaves_undecided_names_the_remedy(

@@ -23,7 +23,7 @@ DEFAULT_EXTENSIONS = 8
 DEFAULT_EXTRA_RATES = 6
 """How many learning rates may be added to a given grid if the optimizer varies."""
 RACE_START = slice(1, 4)
-"""The part of the default grid with which a race starts."""
+"""The part of the default grid with which a race or a walk starts."""
 REFINEMENTS = 2
 """The rounds of midpoints that end the default grid. They reduce its steps to about 1.33."""
 
@@ -98,10 +98,16 @@ def choose_grids(
     saved = saved_manifest(directory)
     given = HALF_DECADES if rates is None else sorted(set(rates))
     is_margin_race = tune == "race" and MARGIN_RACE_KEY in saved
-    start = RACE_START if tune == "race" and not is_margin_race else slice(None)
-    tune = "grid" if tune == "race" else tune
+    is_walk = tune == "walk"
+    start = RACE_START if tune in ("race", "walk") and not is_margin_race else slice(None)
+    tune = "grid" if tune in ("race", "walk") else tune
     is_one_grid = len(given) == len(HALF_DECADES[start])  # The union of several grids is longer.
     is_default = rates is None or (tune == "grid" and is_one_grid and began_with(given, saved))
+    if is_walk and not is_default:
+        raise ValueError(
+            "cannot use rates when tune is walk, which starts from the optimizer's learning rate; "
+            "omit rates, or set tune to grid"
+        )
     version = grid_version_of(directory) if is_default and tune != "none" else 0
     rates_of = {
         name: default_rates(row.experiment, tune)[start] if version and rates is None else given

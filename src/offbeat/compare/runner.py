@@ -26,10 +26,11 @@ from ..results.rows.settings import (
 from ..results.rows.target import Target
 from ..runs.run import Run
 from ..system.shell import path_literal
-from ..util.errors import Failure
+from ..util.errors import Failure, failure_of
 from ..util.notices import Note, for_caller, say
 from ..util.progress import Counter, count_runs
 from .grids import Grids
+from .storage.abandoned import keep_abandoned, was_abandoned
 from .storage.directory import (
     open_comparison_directory,
     saved_manifest,
@@ -43,6 +44,7 @@ from .tuning.race import as_race
 from .tuning.search import RateSearch, best_trial, score_rate
 from .tuning.seeds import default_seeds, how_to_repeat
 from .tuning.tasks import FinalRun, Plan
+from .tuning.walk import Walk
 
 
 class ComparisonRunner:
@@ -69,6 +71,9 @@ class ComparisonRunner:
         self._trials = {name: search.trials for name, search in searches.items()}
         self._best_rates: dict[str, float | None] = dict.fromkeys(plan.entries)
         self._best_settings: dict[str, Settings] = dict.fromkeys(plan.entries, ())
+        self._lower_rates: dict[str, list[float]] = {name: [] for name in plan.entries}
+        """The rates that a walk has left to try if a final run diverges, from the highest."""
+        self._abandoned: dict[str, list[float]] = {name: [] for name in plan.entries}
         # Each outcome is a final run, or the message of the error that prevented it.
         self._outcomes: dict[str, list[Run | str]] = {name: [] for name in plan.entries}
 
@@ -82,6 +87,11 @@ class ComparisonRunner:
         searches = self._grids.searches(
             others, trials=options.trials, seed=seeds.sampler, timed=plan.timed
         )
+        if options.tune == "walk":
+            return {
+                name: Walk(label=name, space=search.space, extend=search.extend)
+                for name, search in searches.items()
+            }
         if options.tune != "race":
             return searches
         if MARGIN_RACE_KEY in saved_manifest(plan.directory):
@@ -145,7 +155,7 @@ class ComparisonRunner:
         request = Request(
             metric=goal.metric,
             timed_for=goal.describe("validation") if plan.timed else "",
-            is_sampled=tune == "optuna",
+            tune=tune,
             is_inherited=plan.is_inherited,
         )
         entries = [
@@ -170,7 +180,14 @@ class ComparisonRunner:
         """Run the searches, and select each contender's learning rate and other tuned settings."""
         run_searches([*self._searches.values()], functools.partial(self._run_and_score, executor))
         for name, candidate in self.plan.entries.items():
-            if best := best_trial(self._trials[name]):
+            search = self._searches[name]
+            if isinstance(search, Walk) and (rates := search.final_rates()):
+                self._best_rates[name], *self._lower_rates[name] = rates
+                for rate in rates[:-1]:
+                    if not was_abandoned(self.plan.directory, name, rate):
+                        break
+                    self._lower_rate(name, rate)
+            elif best := best_trial(self._trials[name]):
                 self._best_rates[name], self._best_settings[name] = best.rate, best.settings
             elif candidate.selection:
                 self._best_rates[name], self._best_settings[name] = candidate.selection
@@ -178,19 +195,43 @@ class ComparisonRunner:
                 self._best_rates[name] = learning_rate(candidate.experiment)
 
     def _run_finals(self, executor: Executor) -> None:
-        """Run every seed of each contender for which a learning rate was selected."""
-        finals = [
-            self.plan.final(name, rate, seed, self._best_settings[name])
-            for name, rate in self._best_rates.items()
-            if rate is not None
-            for seed in self.plan.seeds
-        ]
+        """Run every seed of each contender that has a learning rate, again if a walk lowers it."""
+        names = list(self.plan.entries)
+        total = sum(map(len, self._trials.values()))
+        while names:
+            finals = [
+                self.plan.final(name, rate, seed, self._best_settings[name])
+                for name in names
+                if (rate := self._best_rates[name]) is not None
+                for seed in self.plan.seeds
+            ]
+            if self.plan.directory is not None:
+                finals = start_replacing(self.plan.directory, finals)
+            self.finals += finals
+            total += len(finals)
+            if self.counter is not None:  # A row that failed takes fewer runs than were planned.
+                self.counter.total = total
+                self.counter.partly(0)
+            _collect_results(finals, executor.run(finals), self._outcomes)
+            names = [name for name in names if self._lower_rates[name] and self._diverged(name)]
+            for name in names:
+                self._abandon_finals(name)
+
+    def _diverged(self, name: str) -> bool:
+        return any(failure_of(run.error) is Failure.DIVERGED for run in self._final_runs(name))
+
+    def _abandon_finals(self, name: str) -> None:
+        rate = self._best_rates[name]
+        assert rate is not None
         if self.plan.directory is not None:
-            self.finals = finals = start_replacing(self.plan.directory, finals)
-        if self.counter is not None:  # A row that failed takes fewer runs than were planned.
-            self.counter.total = sum(map(len, self._trials.values())) + len(finals)
-            self.counter.partly(0)
-        _collect_results(finals, executor.run(finals), self._outcomes)
+            keep_abandoned(self.plan.directory, (t for t in self.finals if t.name == name), rate)
+        self.finals = [task for task in self.finals if task.name != name]
+        self._outcomes[name].clear()
+        self._lower_rate(name, rate)
+
+    def _lower_rate(self, name: str, rate: float) -> None:
+        self._abandoned[name].append(rate)
+        self._best_rates[name] = self._lower_rates[name].pop(0)
 
     def _final_runs(self, name: str) -> list[Run]:
         return [run for run in self._outcomes[name] if isinstance(run, Run)]
@@ -207,7 +248,8 @@ class ComparisonRunner:
             varied=tuple(candidate.values),
             family=candidate.method.family,
             rate=rate,
-            at_edge=at_edge and not rate_had_no_effect(trials),
+            at_edge=at_edge and not (self._abandoned[name] or rate_had_no_effect(trials)),
+            abandoned_rates=tuple(self._abandoned[name]),
             varying={**candidate.values, **settings_as_text(self._best_settings[name])},
             trials=trials,
             runs=self._final_runs(name),

@@ -10,9 +10,9 @@ from ..util.earlier import keep_earlier
 from ..util.files import is_read_only
 from ..util.notices import say
 from .early_stopping import SCREENING_FOLDER
-from .storage import CELLS_FOLDER, CHECKPOINTS_PREFIX
+from .storage import ABANDONED_FOLDER, CELLS_FOLDER, CHECKPOINTS_PREFIX
 
-_FOLDERS = (CELLS_FOLDER, "trials", SCREENING_FOLDER)
+_FOLDERS = (CELLS_FOLDER, "trials", SCREENING_FOLDER, ABANDONED_FOLDER)
 _SUMMARIES = ("sweep.csv", "comparison.csv", "grid.csv", "report.html", "replacing.txt")
 
 

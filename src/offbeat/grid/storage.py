@@ -18,6 +18,8 @@ from ..util.replacing import keeping_run
 from ..util.version import __version__
 
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
+ABANDONED_FOLDER = "abandoned"
+"""It has a comparison's final runs at learning rates that were too high."""
 RELEASE_KEY = "release"
 """Under this key, a result without a run has the version of offbeat that wrote it."""
 REPLACING_FILE = "replacing.txt"

@@ -100,7 +100,7 @@ def with_rows(
 def complete_trial(result: Mapping[str, Any]) -> dict[str, Any]:
     """Return a tuning trial's result with the fields that later releases added."""
     of_start = {"_has_rising_loss": False, "_initial_loss": math.nan, "_has_statistics": False}
-    return {"settings": (), **of_start, **result}
+    return {"settings": (), "_first_loss": math.nan, **of_start, **result}
 
 
 def was_target_given(target: str, manifest: Mapping[str, Any]) -> bool:

@@ -169,8 +169,8 @@ def _check_options(methods: Mapping[str, Method], parsed: Namespace, given: set[
         raise UsageError("--script needs methods: offbeat compare AllReduceSGD DiLoCo --script ...")
     if others := sorted(given.difference(_ALLOWED)):
         raise UsageError(f"--{others[0]} does not apply to --script, which has its own settings")
-    if parsed.tune == "race":
-        raise UsageError("--tune race does not apply to --script; use grid or optuna")
+    if parsed.tune in ("race", "walk"):
+        raise UsageError(f"--tune {parsed.tune} does not apply to --script; use grid or optuna")
     for placeholder, options in (("{lr}", _TUNING), ("{seed}", _SEEDS)):
         if (unused := given.intersection(options)) and placeholder not in parsed.script:
             raise UsageError(f"--{min(unused)} has no effect; put {placeholder} into --script")

@@ -35,6 +35,11 @@ class SearchOptions:
     def timed(self) -> bool:
         return self.tune_for == "time"
 
+    @property
+    def allows_walk(self) -> bool:
+        """Whether a walk may replace the default race."""
+        return self.tune == "race" and not (self.over or self.timed) and self.tuning_seeds is None
+
     def require_defaults(self) -> None:
         """Raise ValueError if an argument was given, since `tuned` replaces the search."""
         for field in fields(self):
@@ -48,19 +53,19 @@ class SearchOptions:
     def check(self, goal: Target) -> None:
         """Raise ValueError if the arguments contradict each other or the target."""
         tune, tune_for = self.tune, self.tune_for
-        if tune not in ("grid", "race", "optuna", "none"):
-            raise ValueError(f"tune is {tune!r:.200}; choose from grid, race, optuna, none")
-        if tune == "race" and self.early_stopping:
-            raise ValueError("cannot use early_stopping when tune is race; set tune to grid")
+        if tune not in ("grid", "race", "walk", "optuna", "none"):
+            raise ValueError(f"tune is {tune!r:.200}; choose from grid, race, walk, optuna, none")
+        if tune in ("race", "walk") and self.early_stopping:
+            raise ValueError(f"cannot use early_stopping when tune is {tune}; set tune to grid")
         if tune_for not in ("final", "time"):
             raise ValueError(f"tune_for is {tune_for!r:.200}; choose from final, time")
         if self.timed and tune == "none":
             raise ValueError("cannot tune for time when tune is none; use race, grid or optuna")
         if self.timed and math.isnan(goal.value):
             raise ValueError(f"tuning for time requires a target value; use {goal.metric}=VALUE")
-        if self.over and tune == "none":
+        if self.over and tune in ("none", "walk"):
             name = next(iter(self.over))
-            raise ValueError(f"cannot tune {name} when tune is none; use race, grid or optuna")
+            raise ValueError(f"cannot tune {name} when tune is {tune}; use race, grid or optuna")
 
 
 def listed_rates(rates: Sequence[float] | None) -> list[float] | None:
@@ -73,11 +78,14 @@ def listed_rates(rates: Sequence[float] | None) -> list[float] | None:
     return None if rates is None else list(map(as_number, rates))
 
 
-def default_tune(rates: Sequence[float] | None, saved: Mapping[str, Any]) -> Tune:
-    """Return the search of a call that names none. A `saved` grid or race keeps its own."""
-    if rates is None:
-        return "grid" if saved.get("tune") == "grid" else "race"
-    return "race" if saved.get("tune") == "race" and {*rates} == {*saved["rates"]} else "grid"
+def default_tune(
+    rates: Sequence[float] | None, over: Mapping[str, Any] | None, saved: Mapping[str, Any]
+) -> Tune:
+    """Return the search of a call that names none. A `saved` grid, race or walk keeps its own."""
+    kept = saved.get("tune")
+    if kept not in ("grid", "race", "walk") or (kept == "walk" and over):
+        return "race" if rates is None else "grid"
+    return kept if rates is None or {*rates} == {*saved["rates"]} else "grid"
 
 
 def default_tune_for(

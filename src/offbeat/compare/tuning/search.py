@@ -38,6 +38,11 @@ def _nearest_half_decade(rate: float) -> int:
     return min(below, below + 1, key=lambda index: abs(math.log(_half_decade(index) / rate)))
 
 
+def next_half_decade(rate: float, step: int) -> float:
+    """Return the half decade above `rate` if `step` is 1, or the one below if it is -1."""
+    return _half_decade(_nearest_half_decade(rate) + step)
+
+
 def default_rates(experiment: Experiment, tune: Tune) -> tuple[float, ...]:
     """Return six half decades around the optimizer's learning rate.
 
@@ -95,12 +100,12 @@ class HalfDecadeSearch(RateSearch):
         rates, best = self._lists["rate"], best_trial(self.trials)
         at_lowest = [trial for trial in self.trials if trial.rate == rates[0]]
         if best and (best.rate == rates[-1] or self._is_flat_at(rates[-1])):
-            rates.append(_half_decade(_nearest_half_decade(rates[-1]) + 1))
-        may_hide_better = best.rate == rates[0] if best else any(map(_diverged, at_lowest))
+            rates.append(next_half_decade(rates[-1], 1))
+        may_hide_better = best.rate == rates[0] if best else any(map(has_diverged, at_lowest))
         may_hide_better = may_hide_better or (self.descends_if_flat and self._is_flat_at(rates[0]))
-        rising = sum(trial._has_rising_loss or _diverged(trial) for trial in at_lowest)
+        rising = sum(trial._has_rising_loss or has_diverged(trial) for trial in at_lowest)
         if may_hide_better or (self.avoids_rising_loss and 2 * rising > len(at_lowest)):
-            rates.insert(0, _half_decade(_nearest_half_decade(rates[0]) - 1))
+            rates.insert(0, next_half_decade(rates[0], -1))
 
     def _is_flat_at(self, rate: float) -> bool:
         """Return whether a rate's loss is about the lowest, as it is when no rate trains."""
@@ -111,7 +116,7 @@ class HalfDecadeSearch(RateSearch):
         return ours - lowest <= FLAT_LOSS * abs(lowest)
 
 
-def _diverged(trial: Trial) -> bool:
+def has_diverged(trial: Trial) -> bool:
     """Return whether a trial diverged, or ended with a metric that is not finite."""
     kind = failure_of(trial.error)
     return kind in (Failure.DIVERGED, Failure.NONE) and trial.score[0] == -math.inf

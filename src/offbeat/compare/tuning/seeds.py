@@ -83,6 +83,8 @@ def how_to_repeat(
     steps: list[str] = []
     if tune != "none" and not are_given and used.trials != fresh.trials:
         listed = ",".join(map(str, used.trials))
+        if tune == "walk":  # With tuning seeds, it is not the default.
+            steps.append("set tune to walk")
         steps.append(
             "pass " + for_caller(f"tuning_seeds={used.trials}", f"--tuning_seeds {listed}")
         )

@@ -12,6 +12,8 @@ from dataclasses import replace
 from itertools import starmap
 from typing import NamedTuple
 
+import numpy as np
+
 from ...charts.model import Chart, Gap, Mark, Panel, Series
 from ...results.ranking.tuning_error import TIME, tuned_for
 from ...results.reading.rankings import Ranking
@@ -61,7 +63,7 @@ def tuning_chart(ranking: Ranking, overlay: bool = False) -> Chart:
     if not has_trials(ranking):
         raise ValueError(
             "kind is 'tuning', but these results have no tuning trials; pass a comparison or its "
-            "directory, with tune set to grid, race or optuna"
+            "directory, with tune set to grid, race, walk or optuna"
         )
     table = ranking.table
     rows = [entry for entry in table.entries if entry.trials]
@@ -116,7 +118,7 @@ def _is_undefined(trial: Trial) -> bool:
 
 def _is_scattered(row: Entry) -> bool:
     combinations = {label(trial.settings) for trial in row.trials}
-    return row._record.request.is_sampled and len(combinations) > _MAX_LINES
+    return row._record.request.tune == "optuna" and len(combinations) > _MAX_LINES
 
 
 def _lines(row: Entry, score: _Score, default_name: str) -> list[Series]:
@@ -132,7 +134,17 @@ def _lines(row: Entry, score: _Score, default_name: str) -> list[Series]:
         is_selected_rate = row.rate is not None and label(float(row.rate)) == label(mark.x)
         if is_selected_rate and values.items() <= row.varying.items():
             line.events.append(Mark(mark.x, mark.values, "selected"))
+    if row.rate is not None and row.rate != row._tried_rate:
+        (line,) = lines.values()
+        line.events.append(_between(line.marks, row.rate))
     return list(lines.values())
+
+
+def _between(marks: Sequence[Mark], rate: float) -> Mark:
+    """Return the place on a line of a rate that a walk selected between two trials."""
+    rates, means = zip(*sorted((float(mark.x), mark.mean) for mark in marks), strict=True)
+    height = np.interp(math.log(rate), np.log(rates), means)
+    return Mark(rate, [float(height)], "selected, without a trial")
 
 
 def _mark(point: Sequence[Trial], score: _Score) -> Mark:

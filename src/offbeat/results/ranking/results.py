@@ -51,8 +51,8 @@ UNFINISHED = "The comparison is unfinished"
 TuneFor = Literal["final", "time"]
 """The tuning objective: the final value of the target's metric, or the time to the target."""
 
-Tune = Literal["grid", "race", "optuna", "none"]
-"""The learning rate search: a grid, a race on that grid, Optuna, or no tuning."""
+Tune = Literal["grid", "race", "walk", "optuna", "none"]
+"""The learning rate search: a grid, a race or a walk on that grid, Optuna, or no tuning."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,6 +144,7 @@ class Comparison:
                 "seed": run.description.seed,
                 "rate": entry.rate,
                 "rate_at_edge": entry.at_edge,
+                **_abandoned_column(entry),
                 **entry.identity,
                 **{f"final_{k}" if k in _RESERVED else k: v for k, v in entry.row(run).items()},
                 **self._at_common_time(run),
@@ -459,6 +460,11 @@ class _RunsByName(dict[str, list[Run]]):
     def __reduce__(self) -> tuple[type, tuple[object]]:
         """Pickle only the runs, since the comparison's experiment may not allow it."""
         return dict, (dict(self),)
+
+
+def _abandoned_column(entry: Entry) -> dict[str, str]:
+    text = " ".join(map(str, entry.abandoned_rates))
+    return {"abandoned_rates": text} if text else {}
 
 
 def _run_columns(entry: Entry, run: Run) -> dict[str, object]:

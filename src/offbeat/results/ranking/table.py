@@ -270,14 +270,18 @@ class ResultsTable:
         """The optimizer, batch size and schedule in sentences, without what has a column."""
         varied = {name for entry in self.entries for name in entry._record.varied}
         text = training_text([run.description for run in self.runs], {*self.varying, *varied})
-        return f"{text} {self.inherited_note}".strip()
+        return f"{text} {self.tuning_note}".strip()
 
     @property
-    def inherited_note(self) -> str:
-        """The sentence that rows were not tuned here, or ""."""
+    def tuning_note(self) -> str:
+        """The sentences that name the search, and say if rows were not tuned here."""
+        searches = {entry._record.request.tune for entry in self.entries if entry.trials} - {""}
+        sentences = [f"Tuning: {', '.join(sorted(searches))}."] if searches else []
         rows = [entry._record.request.is_inherited for entry in self.entries]
-        subject = "The" if all(rows) else "Some"
-        return f"{subject} tuned values come from an earlier comparison." if any(rows) else ""
+        if any(rows):
+            subject = "The" if all(rows) else "Some"
+            sentences.append(f"{subject} tuned values come from an earlier comparison.")
+        return " ".join(sentences)
 
     @property
     def seeds_note(self) -> str:
@@ -371,6 +375,11 @@ class ResultsTable:
                 notes.append(
                     f"{name}: {raised} of {len(entry.trials)} trials raised an exception, which "
                     "may have changed the selected learning rate"
+                )
+            if rates := join_names(f"{rate:g}" for rate in entry.abandoned_rates):
+                notes.append(
+                    f"{name}: a final run diverged at learning rate {rates}, so all seeds were "
+                    "trained again at a lower one"
                 )
             if rate_had_no_effect(entry.trials):
                 notes.append(

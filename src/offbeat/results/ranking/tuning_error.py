@@ -21,6 +21,8 @@ from .effects import TIE_TOLERANCE, Effect
 
 MAX_STEP = 2.0
 """Beyond this ratio of neighboring learning rates, the trials say too little about the best one."""
+WALK_SHARE = 0.25
+"""A walk selects among quarters of the step between its trials."""
 ONLY_SEEDS = "cover only the seeds, at these learning rates"
 TIME = "seconds_to_target"
 
@@ -36,7 +38,8 @@ def tuning_error(ours: Entry, theirs: Entry, metric: str) -> float | None:
 
     Each row contributes the change of its trials from the selected rate to the next lower one. If
     the seeds give 1.2 points and the changes are 0.3 and 0.4, the half-width is
-    sqrt(1.2^2 + 0.3^2 + 0.4^2) = 1.3. Nothing is added if both rows train identically.
+    sqrt(1.2^2 + 0.3^2 + 0.4^2) = 1.3. Nothing is added if both rows train identically. A walk
+    contributes a quarter of the change from its leader to the half decade below.
 
     The error is unknown in these cases:
 
@@ -81,8 +84,10 @@ def tuning_advice(effects: Iterable[Effect], entries: Sequence[Entry]) -> list[s
         return []
     requests = [entry._record.request for entry in entries]
     has_settings = any(trial.settings for entry in entries for trial in entry.trials)
-    if any(request.is_sampled for request in requests):
+    if any(request.tune == "optuna" for request in requests):
         return ["More trials, in a new directory, would help more than seeds"]
+    if any(request.tune == "walk" for request in requests):
+        return ["Setting tune to race, in a new directory, would help more than seeds"]
     where = ", in a new directory," if has_settings else ""
     return [f"Finer rates{where} would help more than seeds: try rates={_finer_rates(entries)}"]
 
@@ -104,8 +109,8 @@ def _finer_rates(entries: Sequence[Entry]) -> list[float]:
 
 def _change_per_step(entry: Entry, metric: str) -> float | None:
     """Return the mean change of the trials from the selected rate to the next lower one."""
-    points = _points(entry)
-    if entry.rate is None or entry.rate not in points or entry.at_edge:
+    points, tried = _points(entry), entry._tried_rate
+    if tried is None or tried not in points or entry.at_edge:
         return None
     name, field = tuned_for(entry)
     if name == TIME:
@@ -115,21 +120,24 @@ def _change_per_step(entry: Entry, metric: str) -> float | None:
             return None
     elif name != metric:
         return None
-    selected = points[entry.rate]
-    near = (rate for rate in points if rate < entry.rate <= MAX_STEP * rate)
-    for lower in (points[rate] for rate in sorted(near, reverse=True)):
+    selected = points[tried]
+    below = sorted((rate for rate in points if rate < tried), reverse=True)
+    is_walk = entry._record.request.tune == "walk"
+    near = below[:1] if is_walk else [rate for rate in below if tried <= MAX_STEP * rate]
+    for lower in (points[rate] for rate in near):
         seeds = sorted(selected.keys() & lower.keys())
         changes = [_value(selected[seed], field) - _value(lower[seed], field) for seed in seeds]
         if changes and all(map(math.isfinite, changes)):
-            return abs(fmean(changes))
+            return abs(fmean(changes)) * (WALK_SHARE if is_walk else 1)
     return None
 
 
 def _train_alike(ours: Entry, theirs: Entry) -> bool:
     """Return whether two rows share their luck, as all-reduce does at two bandwidths."""
-    if ours.rate is None or ours.rate != theirs.rate:
+    tried = ours._tried_rate
+    if tried is None or (ours.rate, tried) != (theirs.rate, theirs._tried_rate):
         return False
-    one, other = _points(ours)[ours.rate], _points(theirs)[ours.rate]
+    one, other = _points(ours)[tried], _points(theirs)[tried]
     losses = [(one[seed].loss, other[seed].loss) for seed in one.keys() & other.keys()]
     return bool(losses) and all(math.isclose(*pair, rel_tol=TIE_TOLERANCE) for pair in losses)
 

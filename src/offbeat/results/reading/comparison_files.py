@@ -48,7 +48,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     request = Request(
         metric=goal.metric,
         timed_for=goal.describe("validation") if manifest.get("tune_for") == "time" else "",
-        is_sampled=manifest.get("tune") == "optuna",
+        tune=manifest.get("tune", ""),
         is_inherited="tuned" in manifest,
         first_seed=seeds[0] if seeds and isinstance(seeds, list) else None,
         evaluator=manifest.get("experiment.evaluator", ""),
@@ -60,6 +60,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     for row in rows:
         name, seed, rate = _entry_name(row), row.get("seed"), row.get("rate")
         varied = row.get("varied", "").split()
+        abandoned = row.get("abandoned_rates", "")
         lowercase_row = {column.lower(): text for column, text in row.items()}
         entry = Entry(
             label=row.get("method") or "",
@@ -68,6 +69,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
             family=row.get("family") or "",
             rate=float(rate) if rate else None,
             at_edge=row.get("rate_at_edge", "").lower() == "true",
+            abandoned_rates=tuple(map(float, abandoned.replace(",", ".").split())),
             trials=[trial for trial in trials if trial.label == name],
             _is_untuned=is_searched and len({t.rate for t in trials if t.label == name}) == 1,
             runs=[],
@@ -162,7 +164,7 @@ def _read_rows(path: Path, *required: str) -> list[dict[str, str]]:
         return []
     table = read_table(path, header=True, encoding=table_encoding(path))
     optional = ("family", "seed", "rate", "rate_at_edge", "error", "target", "seconds_to_target")
-    optional += ("entry", "varied", "target_given", "error_kind")
+    optional += ("entry", "varied", "target_given", "error_kind", "abandoned_rates")
     names = [*table.names, "method", *required, *(n for n in optional if table.find(n) is not None)]
     columns = {name: list(map(unescape, table.text(name))) for name in names if name}
     for name, cells in columns.items():

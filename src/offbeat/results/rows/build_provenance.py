@@ -32,7 +32,8 @@ def with_record(entry: Entry, position: int, request: Request) -> Entry:
         if _is_at_edge(text, [values[name] for values in tried if name in values]):
             edges.append(name)
     notes: list[str] = []
-    times = [trial.seconds_to_target for trial in entry.trials if trial.rate == entry.rate]
+    leading = replace(entry, _record=Record(request=request))._tried_rate
+    times = [trial.seconds_to_target for trial in entry.trials if trial.rate == leading]
     if request.timed_for and set(times) == {None}:
         notes.append(
             f"{entry._shown_key}: no stable learning rate reached "

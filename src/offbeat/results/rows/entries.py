@@ -48,6 +48,8 @@ class Trial:
     settings: Settings = ()
     _has_rising_loss: bool = field(default=False, repr=False, compare=False)
     """Whether the loss ended above its start."""
+    _first_loss: float = field(default=math.nan, repr=False, compare=False)
+    """The validation loss at its start."""
     _initial_loss: float = field(default=math.nan, repr=False, compare=False)
     """The training loss at its start, if that was evaluated."""
     _has_statistics: bool = field(default=False, repr=False, compare=False)
@@ -82,6 +84,7 @@ class Entry:
         mode: whether lower ("min") or higher ("max") values of `metric` are better.
         key: if the comparison varied settings, the name of this entry's folders and trials.
         varied: the names in `varying` that define the entry. Tuning chose the other values.
+        abandoned_rates: the higher learning rates at which a walk's final runs diverged.
     """
 
     label: str
@@ -97,6 +100,7 @@ class Entry:
     mode: Mode = "max"
     key: str = ""
     varied: Sequence[str] = ()
+    abandoned_rates: Sequence[float] = ()
     _is_untuned: bool = False
     """Whether only one learning rate was tried because the scheduler overrides it."""
     _record: Record = field(default=Record(), compare=False)
@@ -122,6 +126,18 @@ class Entry:
     def _is_tuned(self) -> bool:
         """Whether trials selected `rate` and `tuned`, here or in an earlier comparison."""
         return bool(self.trials) or self._record.request.is_inherited
+
+    @property
+    def _tried_rate(self) -> float | None:
+        """`rate`, or the best trial's if a walk selected one between its trials."""
+        rates = [trial.rate for trial in self.trials]
+        if self._record.request.tune != "walk" or self.rate is None or self.rate in rates:
+            return self.rate
+        stable = (trial for trial in self.trials if math.isfinite(trial.score[0]))
+        best = max(
+            stable, key=lambda t: (-(t.seconds_to_target or math.inf), t.score), default=None
+        )
+        return self.rate if best is None else best.rate
 
     @property
     def _shown_values(self) -> dict[str, str]:

@@ -16,7 +16,7 @@ class Request:
     Args:
         metric: the metric that its trials were scored on.
         timed_for: the target in words, if the time to it selected the learning rates.
-        is_sampled: whether Optuna proposed the learning rates.
+        tune: the search, as the argument of `compare_methods` names it.
         is_inherited: whether an earlier comparison selected the tuned values.
         first_seed: the seed that was listed first, if the runs may be in another order.
         evaluator: the gradient backend, if the runs were saved with the one that "auto" selected.
@@ -24,7 +24,7 @@ class Request:
 
     metric: str = ""
     timed_for: str = ""
-    is_sampled: bool = False
+    tune: str = ""
     is_inherited: bool = False
     first_seed: int | None = None
     evaluator: str = ""
