@@ -10,8 +10,10 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from weakref import WeakKeyDictionary
 
 from ...experiments.config_diff import is_within
+from ...results.ranking.table import ResultsTable
 from ...results.reading.named_runs import given_name
 from ...results.reading.rankings import Ranking
 from ...results.rows.columns import inner_of_rows
@@ -43,6 +45,10 @@ class _Point:
         return self.extra | self.varied
 
 
+_POINTS = WeakKeyDictionary[ResultsTable, list[_Point]]()
+"""One figure needs the points several times, and reading them takes milliseconds for each row."""
+
+
 def varied_settings(ranking: Ranking) -> set[str]:
     """Return the settings that final values can be drawn against."""
     points = _points(ranking)
@@ -58,6 +64,12 @@ def is_setting_axis(ranking: Ranking, x: str | None) -> bool:
 
 
 def _points(ranking: Ranking) -> list[_Point]:
+    if ranking.table not in _POINTS:
+        _POINTS[ranking.table] = _read_points(ranking)
+    return _POINTS[ranking.table]
+
+
+def _read_points(ranking: Ranking) -> list[_Point]:
     first_runs = {named.run: named for named in ranking.named}
     entries = [entry for entry in ranking.table.entries if entry.runs]
     names = [given_name(first_runs[entry.runs[0]]) for entry in entries]
