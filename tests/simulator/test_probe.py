@@ -241,6 +241,20 @@ def test_code_that_does_not_repeat_itself_is_not_refused():
     assert changed_beginning([saved], now, noisy) is None
 
 
+class Rounded(Shifted):
+    def __getitem__(self, k):
+        return X[k] + 1e-6 * np.random.default_rng().normal(), Y[k]
+
+
+def test_code_that_repeats_itself_up_to_rounding_is_refused_only_after_an_edit(monkeypatch):
+    rounded = experiment(train=Rounded())
+    saved, now = probe(rounded), probe(rounded)
+    assert saved != now
+    assert changed_beginning([saved], now, rounded) is None
+    monkeypatch.setenv("MOMENTUM", "0.9")
+    assert changed_beginning([saved], probe(rounded), rounded) == "first steps"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Ruled(AllReduceSGD):
     rule: Callable

@@ -32,6 +32,8 @@ STEPS = 4
 ROUNDING = 1e-4
 HALF_ROUNDING = 1e-2
 """The relative change that another machine or release may cause, and that in half precision."""
+NOISE_MARGIN = 5
+"""Two probes may agree within the tolerance by chance, so a third may differ this much more."""
 _MAX_NUMBERS = 16
 """A longer series is stored as the means of this many stretches."""
 _MAX_SCHEDULE_POINTS = 4096
@@ -90,16 +92,22 @@ def changed_beginning(saved: Sequence[Probe], now: Probe, experiment: Experiment
     """Name what differs from the saved probe that is most comparable, if any is.
 
     An experiment that does not repeat its own probe, as with an unseeded generator, has no change.
+    If it repeats up to rounding, as with kernels that add in a random order, a larger one counts.
     """
     comparable = [old for old in saved if old["machine"] == now["machine"]]
     comparable += [old for old in saved if old["draws"] == now["draws"]]
     change = _difference(comparable[0], now) if comparable else None
     again = probe(experiment, is_saved=True) if change else None
-    return change if again and not _difference(now, again) else None
+    if again is None or _difference(now, again, now["tolerance"]):
+        return None
+    if _difference(now, again):
+        return _difference(comparable[0], now, NOISE_MARGIN * now["tolerance"])
+    return change
 
 
-def _difference(old: Probe, new: Probe) -> str | None:
-    tolerance = 0.0 if old["machine"] == new["machine"] else old["tolerance"]
+def _difference(old: Probe, new: Probe, tolerance: float | None = None) -> str | None:
+    if tolerance is None:
+        tolerance = 0.0 if old["machine"] == new["machine"] else old["tolerance"]
     for name, description in _SERIES.items():
         before = old["series"][name]
         after = new["series"][name]
