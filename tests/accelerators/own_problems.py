@@ -1,5 +1,6 @@
 """Users' own models and data on the stand-in device. `test_stand_in.py` runs these tests."""
 
+import threading
 from dataclasses import replace
 from functools import partial
 
@@ -15,6 +16,7 @@ from offbeat.analysis import Settings, analyze
 from offbeat.cli import main
 from offbeat.cli.commands import doctor
 from offbeat.compare.tuning.tasks import FinalRun
+from offbeat.experiments.identity import data_checksums
 from offbeat.experiments.parsing.config_file import read_settings
 from offbeat.grid.tasks import Outcome
 from offbeat.problems import DataError, DatasetSplit, Split, Supervised, crop_and_flip, datasets
@@ -125,6 +127,22 @@ def test_an_evaluation_waits_once_for_all_batches_and_equals_that_on_the_cpu(nam
         waits.append(stand_in.synchronizations.value)
     assert waits[0] == waits[1] <= 11  # The check of larger batches takes most of them.
     assert results[1] == pytest.approx(results[2], rel=1e-5)
+
+
+def test_the_runs_of_a_sweep_share_checksums_that_another_thread_computes(monkeypatch):
+    threads, compute = [], data_checksums._tensor_checksums
+
+    def recorded(problem):
+        threads.append(threading.current_thread())
+        return compute(problem)
+
+    expected = simulate(device="cpu")
+    monkeypatch.setattr(data_checksums, "_tensor_checksums", recorded)
+    problem, over = expected.experiment.problem, {"seed": [0, 1]}
+    offbeat.run_sweep(methods.AllReduceSGD(), problem, over, device=DEVICE, **SHORT)
+    assert len(threads) == 1
+    assert simulate().inputs["all_data"] == expected.inputs["all_data"]
+    assert threading.main_thread() not in threads
 
 
 def test_another_default_device_is_refused_by_name():
