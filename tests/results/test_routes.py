@@ -182,7 +182,8 @@ def test_a_tuned_baseline_joins_an_untuned_sweep_with_the_values_that_it_used():
     assert "momentum at the edge" in text(result)
     assert "Each row is tuned" not in text(result)
     del vars(baseline.entries[0])["_record"]  # As in a pickle of an earlier release.
-    assert text(effect(compare_runs([baseline, rows]), "delay")) == text(result)
+    expected = text(result).replace(" Tuning: grid.", "")
+    assert text(effect(compare_runs([baseline, rows]), "delay")) == expected
     loose = compare_runs([*baseline.entries[0].runs, *rows.runs], varying=["delay"])
     assert [entry.varying for entry in loose.entries] == [{"delay": "0"}, {"delay": "2"}]
 
