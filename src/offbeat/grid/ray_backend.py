@@ -16,6 +16,7 @@ from ..system.pickling import RemoteCall
 from ..util.notices import say
 from .backends import BackendError, Finished, Ray, Submit
 from .ray_cluster import ORIGINAL_HOME_VARIABLE, connected, require_reachable
+from .shared_globals import shared_globals
 from .shipping import UserCode, run_remotely, save_files
 from .tasks import Batch
 
@@ -100,7 +101,7 @@ class _Driver:
         if needed not in self._checked_resources:
             self._check_capacity(needed)
             self._checked_resources.append(needed)
-        call = RemoteCall(run_remotely, batch)
+        call = RemoteCall(run_remotely, (batch, shared_globals(batch)))
         for tensor in call.tensors:  # In-memory data is uploaded once, not with every batch.
             if id(tensor) not in self._uploads:
                 self._uploads[id(tensor)] = _Upload(tensor, self._ray.put(tensor))

@@ -20,10 +20,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from ..experiments.identity.sent_variables import assign_variables
 from ..runs.files import versions
 from ..system.process_state import apply_torch_settings, torch_settings
 from ..util.user_code import is_user_file
 from .backends import BackendError
+from .shared_globals import SharedGlobals
 from .storage import atomic_folder
 from .tasks import Batch
 
@@ -114,8 +116,10 @@ class UserCode(MetaPathFinder):
         sys.modules["__main__"].__file__ = self.main
 
 
-def run_remotely(batch: Batch) -> tuple[list[Any], Files]:
+def run_remotely(item: tuple[Batch, SharedGlobals]) -> tuple[list[Any], Files]:
     """Run a batch, and return its results with the files of its cells."""
+    batch, shared = item
+    assign_variables(shared)
     files: Files = {}
 
     @contextmanager

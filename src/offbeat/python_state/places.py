@@ -153,22 +153,24 @@ class Contents:
 
 
 class Elements:
-    """A tensor that may be changed in place. Without `trusts_version`, values are compared."""
+    """A tensor that may be changed in place.
 
-    def __init__(self, tensor: Tensor, *, trusts_version: bool = True) -> None:
-        self._trusts_version = trusts_version
+    If it is checked only `once` in a run, its copy is on the CPU, and its values are compared.
+    """
+
+    def __init__(self, tensor: Tensor, *, once: bool = False) -> None:
+        self._trusts_version = not once and tensor.nbytes > SMALL_BYTES
         self._tensor = tensor
         self._memory = tensor.data  # Assigning to `.data` points a tensor to other memory.
-        self._kept = self._memory.clone()
+        self._kept = self._memory.to("cpu", copy=True) if once else self._memory.clone()
         self._version = tensor._version
 
     def changes(self) -> dict[Any, Any]:
         tensor = self._tensor
         if tensor.is_set_to(self._memory) and tensor.grad_fn is None:
-            trusts_version = self._trusts_version and tensor.nbytes > SMALL_BYTES
-            is_unwritten = trusts_version and tensor._version == self._version
+            is_unwritten = self._trusts_version and tensor._version == self._version
             # The version also counts writes that were undone, as those of an evaluation are.
-            if is_unwritten or _are_equal(tensor, self._kept):
+            if is_unwritten or _are_equal(tensor.to(self._kept.device), self._kept):
                 self._version = tensor._version
                 return {}
         return {None: tensor.detach().clone()}

@@ -27,6 +27,7 @@ from ..experiments.identity.variables import (
     experiment_variables,
     variables_among,
 )
+from ..problems import Problem
 from ..python_state.baseline import MAX_BYTES, Baseline
 from ..python_state.packing import ATOMS
 from ..python_state.places import ABSENT, GENERATORS, Binding, Elements, is_dense
@@ -75,12 +76,15 @@ class UserState(Baseline):
     def with_callbacks(cls, experiment: Experiment, callbacks: Sequence[object]) -> Self:
         """Like `of_training`, but also watch the callbacks, and all variables that they name."""
         roots = {f"callback {k}": each for k, each in enumerate(callbacks)}
-        variables = [*_training_variables(experiment), *_callback_variables(callbacks)]
+        variables = [*_training_variables(experiment), *variables_named_by(callbacks)]
         return cls(_training_roots(experiment) | roots, variables, MAX_COPIED_BYTES)
 
     def _visit(self, path: str, value: Any) -> list[tuple[str, Any]]:
-        if isinstance(value, Dataset):  # Apart from its transforms, it holds data and caches.
-            return [part for part in self._visit_attributes(path, value) if callable(part[1])]
+        if isinstance(value, Dataset | Problem):  # Their other parts are data and caches.
+            parts = self._visit_attributes(path, value)
+            return [
+                (step, each) for step, each in parts if callable(each) or isinstance(each, Dataset)
+            ]
         if isinstance(value, _WITH_SETTINGS):
             return self._visit_attributes(path, value)
         is_watched = isinstance(value, (*_DATA, *_HOLDERS)) or _has_own_class(value)
@@ -93,7 +97,7 @@ class UserState(Baseline):
         can_copy = is_dense(tensor) and not tensor.is_quantized and tensor.grad_fn is None
         if can_copy and tensor.nbytes <= min(MAX_BYTES, self._copied_bytes):
             self._copied_bytes -= tensor.nbytes
-            self._others[path] = Elements(tensor, trusts_version=False)
+            self._others[path] = Elements(tensor, once=True)
         else:
             super()._watch_tensor(path, tensor, is_weight=is_weight)
 
@@ -130,8 +134,10 @@ def _holder(owner: FunctionType | type, namespace: dict[str, Any] | None, name: 
 
 
 def _training_roots(experiment: Experiment) -> dict[str, object]:
-    parts = {name: value for name, value in vars(experiment.problem).items() if callable(value)}
-    return {**parts, "method": experiment.method}
+    problem = experiment.problem
+    parts = {f"<{name}>": value for name, value in vars(problem).items() if callable(value)}
+    own_problem = problem if _has_own_class(problem) else None
+    return {**parts, "<method>": experiment.method, "<problem>": own_problem}
 
 
 def _training_variables(experiment: Experiment) -> list[Variable]:
@@ -139,10 +145,11 @@ def _training_variables(experiment: Experiment) -> list[Variable]:
     return [each[:4] for each in found if not is_cache(each.name, each.value)]
 
 
-def _callback_variables(callbacks: Sequence[object]) -> Iterator[Variable]:
-    functions = [each.func if isinstance(each, partial) else each for each in callbacks]
+def variables_named_by(roots: Sequence[object]) -> Iterator[Variable]:
+    """Yield the variables of the user's code that these objects reach, whatever their size."""
+    functions = [each.func if isinstance(each, partial) else each for each in roots]
     owners = [each.__self__ for each in functions if isinstance(each, MethodType)]
-    code = list(reached([*callbacks, *owners], _code_in))
+    code = list(reached([*roots, *owners], _code_in))
     for function in filter(is_users_function, code):
         for namespace, name, value in (*variables_of(function), *_defaults_of(function)):
             yield function, namespace, name, value

@@ -12,7 +12,7 @@ import pickle
 import pkgutil
 import sys
 from argparse import Namespace
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -41,7 +41,7 @@ def variables_to_send(roots: list[object]) -> SentVariables:
     lazy = {(id(each.namespace), name) for each in found for name in _assigned_with_data(each)}
     sent: SentVariables = {}
     for variable in found:
-        holder = _holder_name(variable)
+        holder = holder_name(variable.owner, variable.namespace)
         part = _small_part(variable.value)
         if holder and part is not _UNSENT and (id(variable.namespace), variable.name) not in lazy:
             with suppress(Exception):  # Pickling may raise anything. The child's check follows.
@@ -51,13 +51,20 @@ def variables_to_send(roots: list[object]) -> SentVariables:
 
 def set_variables(sent: SentVariables) -> None:
     """In a child process, assign the result of `variables_to_send`."""
-    for (holder_name, name), pickled in sent.items():
-        if holder_name.partition(":")[0] not in sys.modules:
+    assign_variables(sent, pickle.loads)
+
+
+def assign_variables(
+    values: Mapping[tuple[str, str], Any], load: Callable[[Any], Any] = lambda value: value
+) -> None:
+    """In a child process, assign variables by their `holder_name` and their own."""
+    for (reference, name), value in values.items():
+        if reference.partition(":")[0] not in sys.modules:
             continue  # Its functions came by value, and importing it may have side effects.
         with suppress(Exception):  # An edited file may lack a definition.
-            holder = pkgutil.resolve_name(holder_name)
-            _assign(holder, name, pickle.loads(pickled))
-            if holder_name == "__main__":
+            holder = pkgutil.resolve_name(reference)
+            _assign(holder, name, load(value))
+            if reference == "__main__":
                 for namespace in _globals_of_script(holder):
                     namespace[name] = getattr(holder, name)
 
@@ -74,12 +81,11 @@ def keeping_globals(root: object) -> Generator[None]:
                 variable.namespace[variable.name] = variable.value
 
 
-def _holder_name(variable: Variable) -> str | None:
+def holder_name(owner: object, namespace: dict[str, Any] | None) -> str | None:
     """Name the module or class that has a variable, if a child imports it."""
-    owner = variable.owner
     if isinstance(owner, type):
         return f"{owner.__module__}:{owner.__qualname__}" if is_sent_by_name(owner) else None
-    name = (variable.namespace or {}).get("__name__")
+    name = (namespace or {}).get("__name__")
     is_imported = children_import_main() if name == "__main__" else name in sys.modules
     return name if is_imported else None
 
