@@ -55,6 +55,10 @@ class Callback:
 
 
 def _train(program, times, wrap=lambda loss: loss, **overrides):
+    return offbeat.simulate(**_settings(program, times, wrap) | overrides)
+
+
+def _settings(program, times, wrap=lambda loss: loss):
     """Train for some `times` the usual samples, with objects as new as in another process."""
     loss = Weighted(models.loss_of(program))
     settings = calls.arguments(program.but(budget="samples"))
@@ -63,7 +67,29 @@ def _train(program, times, wrap=lambda loss: loss, **overrides):
     if program.callback:
         callback = Callback(program.callback, loss)
         settings |= {"track": [*settings["track"], callback.track], "progress": callback.progress}
-    return offbeat.simulate(**settings | overrides)
+    return settings
+
+
+def same_objects(program, run, folder):
+    """With one loss and callback, the runs of a sweep and a continued run equal separate ones."""
+    if program.callback not in ("annealing", "meter"):
+        return
+
+    def settings():
+        made = _settings(program, 2)
+        progress = made.pop("progress")
+        return made | {"track": [*made["track"], lambda state: progress(state.metrics)]}
+
+    expected = offbeat.simulate(**settings())
+    if expected.error:
+        return
+    swept = settings()
+    method, problem, seed = (swept.pop(name) for name in ("method", "problem", "seed"))
+    sweep = offbeat.run_sweep(method, problem, {"seed": [seed + 1, seed]}, progress=False, **swept)
+    assert_same(expected, sweep.runs[1])
+    longer = settings() | {"directory": folder, "checkpoint": 1e-9, "resume": True}
+    offbeat.simulate(**longer | {"budget": offbeat.Budget(samples=longer["budget"].samples // 2)})
+    assert_same(expected, offbeat.simulate(**longer))
 
 
 def continued(program, run, folder):

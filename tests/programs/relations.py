@@ -20,7 +20,7 @@ from . import calls, models
 from .calls import Rebuildable, arguments, callers_state, simulate
 from .changes import Change, traced_at_once
 from .comparisons import assert_close, assert_close_runs, assert_same, epsilon
-from .continuing import continued, mishap
+from .continuing import continued, mishap, same_objects
 from .traits import OPTIMIZERS, SCHEDULES, STEP_LR, TRAITS
 
 
@@ -352,6 +352,7 @@ ALL = (
     live,
     resumed,
     continued,
+    same_objects,
     mishap,
     swept,
     observed,
