@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from ..core.node import Node
 from ..util.arguments import require_at_least
-from .local_sgd import LocalSGD
+from .local_sgd import LocalSGD, agrees
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,7 @@ class HierarchicalLocalSGD(LocalSGD):
 
     async def step(self, node: Node) -> None:
         await super().step(node)  # Also averages over all workers, if `agreed` returns True.
-        if (node.round + 1) % self.local_steps == 0 and not self.agreed(node.round):
+        if (node.round + 1) % self.local_steps == 0 and not agrees(self, node):
             node.load(await node.all_reduce(node.parameters, group=self.group_of(node)))
 
     def group_of(self, node: Node) -> range:

@@ -14,7 +14,7 @@ from ..core.method import Holder, Method
 from ..core.node import Node
 from ..util.arguments import require_above_zero, require_momentum
 from .elastic import ElasticMethod, min_workers_of, supports_min_workers
-from .local_sgd import LocalSGD
+from .local_sgd import LocalSGD, agrees
 
 
 def slow_momentum(
@@ -140,7 +140,7 @@ class SlowMo(ElasticMethod):
             return
         await self.inner.settle(node)  # Receive messages in flight, so the mean includes them.
         mean = node.parameters
-        if not self.inner.agreed(node.round):  # Otherwise, the inner method has just averaged.
+        if not agrees(self.inner, node):  # Otherwise, the inner method has just averaged.
             mean = await node.all_reduce(mean)
         assert slow.momentum is not None
         lr = node.optimizer.lr
