@@ -9,26 +9,27 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import Subset, default_collate
+from torch.utils.data import Subset
 from torchvision import datasets, transforms
 from torchvision.transforms import v2
 
 import offbeat
 from offbeat.methods import LocalSGD
 from offbeat.problems import DataError, DatasetSplit, Supervised
-from offbeat.problems.seeding import GlobalRandomState
 from offbeat.util.notices import say_once
-from tests.support.stock_images import OneByOne, resampled_dataset, stock_dataset
+from tests.support.stock_images import (
+    FIXED,
+    ROWS,
+    OneByOne,
+    assert_same_batch,
+    resampled_dataset,
+    stock_dataset,
+    usual,
+)
 
 pytestmark = pytest.mark.slow
 
 T = transforms
-FIXED = T.Compose([T.ToTensor(), T.Normalize((0.49, 0.48, 0.45), (0.25, 0.24, 0.26))])
-ROWS = torch.tensor([5, 0, 63, 5, -2, 17, 30])
-
-
-def usual():
-    return T.Compose([T.RandomCrop(8, padding=2), T.RandomHorizontalFlip(), FIXED])
 
 
 def random_chain(draw):
@@ -58,17 +59,6 @@ def random_chain(draw):
     for place, step in zip(reversed(places), reversed(pointwise), strict=True):
         steps.insert(place, step)
     return package.Compose(steps)
-
-
-def assert_same_batch(split, dataset, rows=ROWS):
-    with GlobalRandomState(3).active():
-        expected = default_collate([dataset[row] for row in rows.tolist()])
-        expected_state = torch.get_rng_state()
-    with GlobalRandomState(3).active():
-        found = split.batch(rows)
-        assert torch.equal(torch.get_rng_state(), expected_state)
-    torch.testing.assert_close(found, tuple(expected), rtol=0, atol=0, check_stride=True)
-    return found
 
 
 @pytest.mark.parametrize("seed", range(60))

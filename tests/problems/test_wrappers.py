@@ -10,8 +10,15 @@ from torch.utils.data import Subset, random_split
 from torchvision import transforms as T
 
 from offbeat.problems import DataError, DatasetSplit
-from tests.problems.test_stock_images import FIXED, ROWS, assert_same_batch, usual
-from tests.support.stock_images import Partition, WithTransform, stock_dataset
+from tests.support.stock_images import (
+    FIXED,
+    ROWS,
+    Partition,
+    WithTransform,
+    assert_same_batch,
+    stock_dataset,
+    usual,
+)
 
 pytestmark = pytest.mark.slow
 

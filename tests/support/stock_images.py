@@ -4,8 +4,30 @@ import random
 
 import numpy as np
 import torch
+from torch.utils.data import default_collate
 from torchvision import datasets, transforms
 from torchvision.transforms import InterpolationMode, v2
+
+from offbeat.problems.seeding import GlobalRandomState
+
+T = transforms
+FIXED = T.Compose([T.ToTensor(), T.Normalize((0.49, 0.48, 0.45), (0.25, 0.24, 0.26))])
+ROWS = torch.tensor([5, 0, 63, 5, -2, 17, 30])
+
+
+def usual():
+    return T.Compose([T.RandomCrop(8, padding=2), T.RandomHorizontalFlip(), FIXED])
+
+
+def assert_same_batch(split, dataset, rows=ROWS):
+    with GlobalRandomState(3).active():
+        expected = default_collate([dataset[row] for row in rows.tolist()])
+        expected_state = torch.get_rng_state()
+    with GlobalRandomState(3).active():
+        found = split.batch(rows)
+        assert torch.equal(torch.get_rng_state(), expected_state)
+    torch.testing.assert_close(found, tuple(expected), rtol=0, atol=0, check_stride=True)
+    return found
 
 
 def stock_dataset(transform, kind=datasets.CIFAR10, count=64, size=8, classes=3):
