@@ -5,6 +5,7 @@
 
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,10 +13,12 @@ from torch.utils.data import Subset, default_collate
 from torchvision import transforms as T
 from torchvision.transforms import v2
 
-from offbeat.problems import DatasetSplit
+from offbeat.problems import DatasetSplit, datasets
 from offbeat.problems.seeding import GlobalRandomState
+from offbeat.simulator import slow_reading
 from offbeat.training.graphs.capture import warm_up
 from offbeat.util.devices import send
+from offbeat.util.notices import say_once
 from tests.accelerators.lanes import DEVICE, assert_same, simulate
 from tests.support.layers import case, flattened
 from tests.support.stock_images import (
@@ -86,3 +89,40 @@ def test_a_graph_gathers_through_wrappers_that_a_callback_edits():
     run = trained(lambda dataset: dataset, "auto")
     assert (run.resolved["evaluator"], run.reasons["data"]) == ("graph", "transformed in batches")
     assert_same(run, trained(OneByOne, "serial"))
+
+
+class Slow(OneByOne):
+    """Each read advances a clock by a second, and nothing else does."""
+
+    now = 0.0
+
+    def __getitems__(self, indices):
+        Slow.now += 1
+        return super().__getitems__(indices)
+
+
+@pytest.mark.parametrize(
+    ("slow", "device", "other_seconds", "remedy"),
+    [
+        ("train", DEVICE, 0, "raise num_workers, or pass preload=True"),
+        ("test", DEVICE, 0, "raise evaluate_every"),
+        ("train", DEVICE, 1000, None),
+        ("train", "cpu", 0, None),
+    ],
+)
+def test_slow_reading_is_mentioned_once(slow, device, other_seconds, remedy, monkeypatch, capsys):
+    for module in datasets, slow_reading:
+        monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=lambda: Slow.now))
+    say_once.cache_clear()
+
+    def wait(row):
+        Slow.now += other_seconds
+
+    problem = replace(problem_of(stock_dataset(FIXED)), **{slow: Slow(stock_dataset(FIXED))})
+    for _ in range(2):
+        assert not simulate(problem, device=device, evaluate_every=12, progress=wait).notes
+    lines = [line for line in capsys.readouterr().err.splitlines() if "reading data" in line]
+    assert len(lines) == (remedy is not None)
+    for line in lines:
+        assert f"the {slow} set is read sample by sample, since it does not read" in line
+        assert remedy in line
