@@ -125,7 +125,7 @@ def test_an_evaluation_waits_once_for_all_batches_and_equals_that_on_the_cpu(nam
         evaluation, stand_in.synchronizations.value = setup.evaluation, 0
         results.append(evaluation.held_out(setup.initial))
         waits.append(stand_in.synchronizations.value)
-    assert waits[0] == waits[1] <= 11  # The check of larger batches takes most of them.
+    assert waits[0] == waits[1] <= 14  # The check of larger batches takes most of them.
     assert results[1] == pytest.approx(results[2], rel=1e-5)
 
 

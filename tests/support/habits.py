@@ -1,6 +1,7 @@
 """Small problems whose models, losses and datasets have habits that can break a speed-up."""
 
 import random
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -138,6 +139,10 @@ def simulate(problem, **settings):
     run = attempt(problem, **settings)
     assert run.error is None
     return run
+
+
+def two_rates(experiment):
+    return [replace(experiment, optimizer=partial(torch.optim.SGD, lr=lr)) for lr in (0.1, 0.01)]
 
 
 def assert_agree(run, plain, message=None):

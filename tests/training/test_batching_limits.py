@@ -53,7 +53,7 @@ def test_a_weight_that_a_callback_changes_reaches_a_traced_program(argument, mon
 
     weight = 0.0
     traced, untraced = trained(1), trained(1000)
-    assert traced.resolved["evaluator"] == "vmap"
+    assert "has changed" in traced.reasons["evaluator"]
     assert torch.equal(traced.vector, untraced.vector)
     assert traced.vector[:12].norm() < 0.6 * simulate(classifier()).vector[:12].norm()
 

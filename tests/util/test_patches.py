@@ -147,5 +147,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "simulator/kept_variables.py",
         "core/messages.py",
         "problems/stock/steps.py",  # Recognizes torchvision's own method, and declines if in doubt.
-        "training/proof/reach.py",  # Reads the user's code, and fails if in doubt.
+        "training/proof/trace.py",  # Observes the user's code, and fails if in doubt.
+        "training/proof/operators.py",
+        "training/proof/watch.py",
     }

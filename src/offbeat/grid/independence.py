@@ -16,9 +16,7 @@ from ..problems.own import is_own_problem
 from ..simulator.kept_variables import keeping_variables
 from ..training.determinism import deterministic_kernels
 from ..training.experiment_setup import ExperimentSetup
-from ..training.models import Models
 from ..training.shared_state import REMEDY, code_of_gradient
-from ..training.speedups import prove_problem
 from ..training.trial import Sketch, are_close
 from ..util.devices import using_threads
 from ..util.notices import join_names
@@ -42,14 +40,13 @@ def require_independent_runs(experiments: Sequence[Experiment]) -> None:
 def _shared_state(experiment: Experiment) -> str | None:
     """Name the state by which one gradient changes the next, if there is any."""
     problem = experiment.problem
-    with _leaving_no_trace(experiment):
-        if prove_problem(problem, Models(problem, experiment.seed, torch.device("cpu"))).holds:
-            return None
     problem.data()  # Only the first call may draw from the user's generators.
     with (
         _leaving_no_trace(experiment),
         closing(ExperimentSetup(experiment, examine=False)) as setup,
     ):
+        if setup.verdict.obstacle is None:
+            return None
         if are_close(_gradient(setup), _gradient(setup), tolerance=0.0):
             return None
         if setup.shared_variables:

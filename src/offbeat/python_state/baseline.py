@@ -88,7 +88,7 @@ class Baseline:
             for path, place in places.items()
             for key, value in place.changes().items()
         }
-        return self._without_hook_flags(changes)
+        return self._without_hook_flags(self._without_problem_type(changes))
 
     def put(self, changes: Changes) -> None:
         """Apply changes, except those of objects that these roots do not reach."""
@@ -118,6 +118,16 @@ class Baseline:
         if list(map(len, self._views)) != self._lengths:
             return False
         return all(map(is_, chain.from_iterable(self._views), self._items))
+
+    def _without_problem_type(self, changes: Changes) -> Changes:
+        """Make the kind of loss that a transformers model infers once part of the baseline."""
+        for path, key in list(changes):
+            place = self._places[path]
+            is_type = key == "problem_type" and is_transformers_config(self.objects[path])
+            if is_type and isinstance(place, Entries) and place.kept.get(key) is None:
+                place.keep(key, changes.pop((path, key)))
+                self._lengths = []
+        return changes
 
     def _without_hook_flags(self, changes: Changes) -> Changes:
         """Make the flags and handles of newly registered hooks part of the baseline.
@@ -214,6 +224,11 @@ class Baseline:
             self._uncopied[path] = tensor._version
         else:
             self._others[path] = Elements(tensor)
+
+
+def is_transformers_config(value: object) -> bool:
+    modules = (base.__module__ for base in type(value).__mro__)
+    return "transformers.configuration_utils" in modules
 
 
 def _items_of(container: Any, prefix: str = "") -> list[tuple[str, Any]]:

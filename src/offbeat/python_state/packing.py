@@ -77,7 +77,7 @@ def unpack(packed: Packed, objects: Mapping[str, Any]) -> Changes:
             if path in objects:
                 changes[path, unpacker.unpack(key)] = unpacker.unpack(value)
         except _Unavailable as error:
-            say_once(f"{_label(path, key)} has its initial value, as a {error} cannot be stored")
+            say_once(f"{name_of(path, key)} has its initial value, as a {error} cannot be stored")
     return changes
 
 
@@ -90,13 +90,13 @@ def storage_problem(packed: Packed) -> str | None:
     for path, key, value in packed:
         if isinstance(value, tuple) and value[0] == _UNSTORABLE:
             return (
-                f"training sets {_label(path, key)} to a {value[1]} that cannot be stored; create "
+                f"training sets {name_of(path, key)} to a {value[1]} that cannot be stored; create "
                 "it in __init__, or keep it in a local variable"
             )
     return None
 
 
-def _label(path: str, key: Any) -> str:
+def name_of(path: str, key: Any) -> str:
     return f"{path}.{key}" if key and isinstance(key, str) else path
 
 

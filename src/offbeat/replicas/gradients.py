@@ -43,7 +43,6 @@ class ReplicaEvaluator(Evaluator):
         self.losses: dict[PendingGradient, list[float]] = {}
         """The loss of every replica, for each computed job."""
         self._train = setup.data.train
-        self._proof = setup.new_proof()
         self._stack = stack
         self._running = running
         self._max_batched_jobs = max(1, BATCH_BYTES // (self._model.working_bytes * stack.replicas))
@@ -81,8 +80,6 @@ class ReplicaEvaluator(Evaluator):
         return super().to_recompute(job for job in jobs if job.vector is None)
 
     def _finish(self, job: PendingGradient) -> None:
-        if self._proof is None or self._proof.has_changed():  # Each replica then runs on its own.
-            raise RuntimeError("a value that the model, loss or penalty reads has changed")
         if job in self._started:
             self._started.pop(job).result()
         else:
@@ -158,6 +155,12 @@ class ReplicaGradients(Gradients):
 
     def _make_evaluator(self) -> Evaluator:
         return self._backend
+
+    def _needs_watch(self) -> bool:
+        return True
+
+    def _fall_back(self, reason: str) -> None:
+        raise RuntimeError(reason)  # Each replica then runs on its own.
 
     def save(self) -> dict[str, Any]:
         self._backend.wait()

@@ -65,6 +65,7 @@ class ReplicaSetup(ExperimentSetup):
         self, replicas: list[int], nodes: Sequence[Holder], progress: dict[str, float]
     ) -> list[tuple[Metrics, Tensor]]:
         """Return each given replica's metrics and model (d,), like `ExperimentSetup.measure`."""
+        self.user_code.may_run()
         models = self.stack.rows(self.experiment.method.model(nodes))[replicas]
         distances = self._consensus_distances(nodes)[replicas].tolist()
         progress = progress | {"epoch": progress["samples"] / self.epoch_size}

@@ -10,7 +10,7 @@ from ..problems.batch import Batch
 from ..training.experiment_setup import ExperimentSetup
 from ..training.graphs.capture import NoGraph, warm_up
 from ..training.graphs.inputs import Inputs
-from ..training.proof import Proof, prove
+from ..training.proof import Proof
 from ..util.devices import send
 
 
@@ -60,12 +60,15 @@ class GraphBatches:
         data = self._setup.data
         gather = data.train.gather(indices, seed)
         augment = data.augment
-        if augment is None or gather is None:
+        proof = self._setup.augment_proof
+        if augment is None or gather is None or proof.verdict.failure or proof.has_changed():
             return None
-        proof = prove(None, augment, allows_autocast=True)
-        if proof.holds:
-            batch = gather.function(send(gather.choice, self._device))
-            with suppress(NoGraph):
-                warm_up(lambda: augment(*batch), self._device)
-                return proof
+        # After a change, the batches of the started gradients would have to be made as before it.
+        may_change = proof.runs_user_code and self._setup.user_code.runs_in_steps
+        if may_change and not self._setup.accumulates:
+            return None
+        batch = gather.function(send(gather.choice, self._device))
+        with suppress(NoGraph):
+            warm_up(lambda: augment(*batch), self._device)
+            return proof
         return None

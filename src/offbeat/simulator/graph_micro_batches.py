@@ -16,6 +16,7 @@ from ..training.experiment_setup import ExperimentSetup
 from ..training.gradient_backends import EvaluatorError, PendingGradient
 from ..training.graphs.computations import Accumulation
 from ..training.graphs.inputs import Inputs
+from ..training.proof import Proof
 from .graph_backend import LaneEvaluator
 
 MAX_LOADED_BYTES = 256 << 20
@@ -25,9 +26,9 @@ MAX_LOADED_BYTES = 256 << 20
 class MicroBatchGraphEvaluator(LaneEvaluator):
     """Starts a gradient in `ask` if graphs gather its samples, and otherwise in `answer`."""
 
-    def __init__(self, setup: ExperimentSetup, module: nn.Module) -> None:
+    def __init__(self, setup: ExperimentSetup, module: nn.Module, proof: Proof | None) -> None:
         self._serial = setup.accumulating_evaluator(module)
-        super().__init__(setup, Accumulation(self._serial))
+        super().__init__(setup, Accumulation(self._serial), proof)
         self._asked_in: dict[PendingGradient, object] = {}
         self._turn = setup.user_code.cached(object)
         """Returns the same object until the user's code may have run."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
+from ..problems.own import is_own_problem
 from ..python_state.instances import roots_of
 from ..training.device_reuse import KeptLanes
 from ..training.experiment_setup import ExperimentSetup
@@ -14,6 +15,7 @@ from ..training.graphs.computations import Computation
 from ..training.graphs.inputs import Inputs
 from ..training.graphs.lanes import Lanes
 from ..training.proof import Proof
+from ..training.running_statistics import keeping_statistics
 from .graph_batches import GraphBatches
 
 MAX_LANES = 8
@@ -33,10 +35,15 @@ class LaneCache:
     """The lanes of a run, for its most frequent forms of batch. New graphs record `computation`."""
 
     def __init__(
-        self, setup: ExperimentSetup, computation: Computation, batches: GraphBatches
+        self,
+        setup: ExperimentSetup,
+        computation: Computation,
+        proof: Proof | None,
+        batches: GraphBatches,
     ) -> None:
         self._setup = setup
         self._computation = computation
+        self._proof = proof
         self._batches = batches
         self._device = setup.initial.device
         self._loss_copies = roots_of(setup.problem, None, self._device)
@@ -72,7 +79,8 @@ class LaneCache:
         if None in missing or self._missed.count(missing[0]) < ADD_FORM_AFTER:
             return None
         if len(lanes.forms) + _count_distinct(missing) <= MAX_FORMS:
-            lanes.add_forms(self._computation, job, passes)
+            with keeping_statistics(self._computation.buffer.module):
+                lanes.add_forms(self._computation, job, passes)
             return lanes
         latest = list(self._missed)[-RECAPTURE_AFTER:]
         if latest.count(missing[0]) < RECAPTURE_AFTER:
@@ -120,7 +128,8 @@ class LaneCache:
         fits = kept.key == self._key() and inputs.form in kept.lanes.forms
         augment = self._batches.augment_proof
         has_same_augment = inputs.augment is None or _read_same(kept.augment, augment)
-        if fits and has_same_augment and _read_same(kept.proof, self._setup.graph_proof):
+        is_same = not is_own_problem(self._setup.problem) or _read_same(kept.proof, self._proof)
+        if fits and has_same_augment and is_same:
             return kept
         kept.lanes.close()
         return None
@@ -128,8 +137,10 @@ class LaneCache:
     def _new_lanes(self, job: PendingGradient, passes: Sequence[Inputs]) -> KeptLanes:
         if any(inputs.form is None for inputs in passes):
             raise NoGraph("a batch holds other objects than dense tensors on the device")
-        lanes = Lanes(self._computation, job, passes, self._wanted_lanes(), self._reserved)
-        return KeptLanes(lanes, self._setup.graph_proof, self._batches.augment_proof, self._key())
+        # The serial backend may yet take over this model.
+        with keeping_statistics(self._computation.buffer.module):
+            lanes = Lanes(self._computation, job, passes, self._wanted_lanes(), self._reserved)
+        return KeptLanes(lanes, self._proof, self._batches.augment_proof, self._key())
 
     def _wanted_lanes(self) -> int:
         experiment = self._setup.experiment

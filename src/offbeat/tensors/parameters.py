@@ -81,6 +81,12 @@ def with_own_storage(view: Tensor) -> Tensor:
     return view.new_empty(0).set_(memory, 0, view.shape, view.stride())
 
 
+def free_parameters(module: nn.Module) -> None:
+    """Replace the values of the trained parameters by zeros that take no memory."""
+    for _, parameter in trained_parameters(module):
+        parameter.data = parameter.new_zeros(()).expand_as(parameter)
+
+
 def trained_parameters(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
     """Return the named parameters that require gradients. Frozen ones are treated like buffers."""
     return [(name, p) for name, p in module.named_parameters() if p.requires_grad]

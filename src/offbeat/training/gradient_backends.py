@@ -44,7 +44,6 @@ from ..util.errors import RunError
 from ..util.random_state import comparable_random_state
 from .determinism import seed_generators, seed_python_generators
 from .loss_scaling import Backward
-from .proof import Proof
 from .thread_checks import global_generator_forbidden, is_compiled
 from .thread_kernels import kernels_available, thread_kernels
 
@@ -307,11 +306,12 @@ class PoolEvaluator(Evaluator):
 
     Results are bitwise identical to those of `SerialEvaluator` on one core, including dropout
     masks. If the model turns out to depend on process-wide random state, as under activation
-    checkpointing, its gradients are computed one at a time. So are they, including those that
-    threads have begun, once a value that `proof` read has changed.
+    checkpointing, its gradients are computed one at a time, with `spare`.
 
     Only the first gradient is checked for such random state. A model that starts to use it later
     has no proof, and needs `serial`.
+
+    All modules are built at once, since a later one would lack the edits of a callback.
     """
 
     def __init__(
@@ -323,17 +323,23 @@ class PoolEvaluator(Evaluator):
         *,
         marks: bool = False,
         penalty: Penalty | None = None,
-        proof: Proof | None = None,
         is_proved: bool = False,
+        spare: nn.Module | None = None,
     ) -> None:
-        self._proof = proof
-        self._make_evaluator = lambda: SerialEvaluator(
-            make_module(), loss, train, marks=marks, penalty=penalty, is_proved=is_proved
+        self._evaluator_of = partial(
+            SerialEvaluator,
+            loss=loss,
+            train=train,
+            marks=marks,
+            penalty=penalty,
+            is_proved=is_proved,
         )
-        self._threads = threads
+        spare = make_module() if spare is None else spare
+        self._spare = spare
         self._idle_evaluators: SimpleQueue[SerialEvaluator] = SimpleQueue()
-        self._idle_evaluators.put(first := self._make_evaluator())
-        self._uses_kernels = first.buffer.flat.is_cpu and not is_compiled(first.buffer.module)
+        for _ in range(threads):
+            self._idle_evaluators.put(self._evaluator_of(make_module()))
+        self._uses_kernels = trained_parameters(spare)[0][1].is_cpu and not is_compiled(spare)
         """Whether each thread samples from a private generator; see `thread_kernels`."""
         self._pool = ThreadPoolExecutor(
             threads, "offbeat-gradient", initializer=torch.set_num_threads, initargs=(1,)
@@ -347,7 +353,7 @@ class PoolEvaluator(Evaluator):
     def ask(self, job: PendingGradient) -> None:
         if not self._started:
             self._run_first_job(job)
-        elif self._may_use_threads():
+        elif self._serial is None:
             self._pending[job] = self._submit(self._evaluate, job)
 
     def drop(self, job: PendingGradient) -> None:
@@ -356,7 +362,7 @@ class PoolEvaluator(Evaluator):
             self._dropped = [other for other in (*self._dropped, future) if not other.done()]
 
     def answer(self, job: PendingGradient) -> None:
-        if self._may_use_threads():
+        if self._serial is None:
             future = self._pending.pop(job)
             if future.exception() is None:
                 # Leave the global generator as a serial run would, in case the method samples.
@@ -376,11 +382,6 @@ class PoolEvaluator(Evaluator):
     def _submit[T](self, work: Callable[[PendingGradient], T], job: PendingGradient) -> Future[T]:
         return self._pool.submit(copy_context().run, work, job)  # The context has the `MARKS`.
 
-    def _may_use_threads(self) -> bool:
-        if self._serial is None and self._proof is not None and self._proof.has_changed():
-            self._fall_back()
-        return self._serial is None
-
     def _run_first_job(self, job: PendingGradient) -> None:
         """Compute the first job alone, to see whether it uses a global generator."""
         self._started = True
@@ -392,17 +393,13 @@ class PoolEvaluator(Evaluator):
             is_isolated = future.exception() is None and comparable_random_state() == before
         if not is_isolated:
             self._fall_back()
-            return
-        for _ in range(self._threads - 1):
-            # Build the modules on this thread, because initialization uses global state.
-            self._idle_evaluators.put(self._make_evaluator())
 
     def _fall_back(self) -> SerialEvaluator:
         """Cancel or wait for all submitted jobs, and switch to computing one at a time."""
         wait([f for f in (*self._pending.values(), *self._dropped) if not f.cancel()])
         self._pending.clear()
         self._idle_evaluators = SimpleQueue()
-        self._serial = self._make_evaluator()
+        self._serial = self._evaluator_of(self._spare)
         return self._serial
 
     def _evaluate(self, job: PendingGradient) -> Tensor:

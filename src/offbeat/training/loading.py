@@ -36,14 +36,11 @@ class BatchLoader:
 
     Prefetching uses processes because threads would share the global generators with dropout.
     `DataLoader` does not fit: the order in which workers need batches is not known in advance.
-
-    `on_batch` is called with each finished batch, for which the user's code may have run.
     """
 
-    def __init__(
-        self, data: Data, device: str, on_batch: Callable[[Batch], None] = lambda batch: None
-    ) -> None:
-        self._on_batch = on_batch
+    def __init__(self, data: Data, device: str) -> None:
+        self.on_batch: Callable[[Batch], None] | None = None
+        """It gets each finished batch, for which the user's code may have run."""
         self._data = data
         self._device = device
         train = data.train
@@ -92,7 +89,8 @@ class BatchLoader:
         """Apply the data's `augment`, if it has one, without changing any generator."""
         if self._data.augment is not None:
             batch = self._augment(self._data.augment, batch, seed)
-        self._on_batch(batch)
+        if self.on_batch is not None:
+            self.on_batch(batch)
         return batch
 
     def _augment(self, augment: Callable[..., Batch], batch: Batch, seed: int) -> Batch:

@@ -17,6 +17,7 @@ from ..experiments.identity.digest import crc
 from ..experiments.model_state import copy_entry, with_versions
 from ..problems import Problem, Supervised, call_model
 from ..problems.seeding import GlobalRandomState
+from ..python_state.baseline import is_transformers_config
 from ..python_state.instances import give_state
 from ..python_state.packing import Packed
 from ..runs.frozen import Frozen, frozen_bytes, frozen_checksums
@@ -89,6 +90,7 @@ class Models:
         """The addresses of the user's memory, as after `load_state_dict(assign=True)`."""
         self._reused = {*map(id, pair[0].parameters())} & {*map(id, pair[1].parameters())}
         """The ids of the parameters that the user holds, and puts into every model."""
+        self._shared_configs = _open_configs(pair[0]).keys() & _open_configs(pair[1]).keys()
         self._frozen_bytes = frozen_bytes(pair[0])
         elsewhere = {p.device.type for p in pair[0].parameters()} - {"cpu", "meta"}
         if elsewhere and device.type == "cpu":
@@ -133,6 +135,9 @@ class Models:
         # After `fuse_conv` in the factory, rounding would depend on an instance's past calls.
         stop_deferring(module)
         _keep_recurrent_weights_in_place(module)
+        for key, layer in _open_configs(module).items():
+            if key in self._shared_configs:  # Saved work would take the first pass for an edit.
+                layer.config = copy.copy(layer.config)
         if self.fuse and not plain and not is_compiled(module):
             defer(fuse_sequentials(module), self.deferred)
         return module
@@ -239,6 +244,16 @@ def _mutable_tensors(module: nn.Module) -> list[Tensor]:
     for layer in filter(is_batch_norm, module.modules()):
         tensors += layer.buffers()
     return [t for t in tensors if not (nn.parameter.is_lazy(t) or t.is_sparse)]
+
+
+def _open_configs(module: nn.Module) -> dict[int, Any]:
+    """Return the outermost layer with each config in which a pass may set `problem_type`, by id."""
+    configs = [(vars(layer).get("config"), layer) for layer in module.modules()]
+    return {
+        id(config): layer
+        for config, layer in reversed(configs)
+        if is_transformers_config(config) and getattr(config, "problem_type", "") is None
+    }
 
 
 def _keep_recurrent_weights_in_place(module: nn.Module) -> None:

@@ -21,7 +21,7 @@ from ..problems import Data, Problem, call_model
 from ..problems.batch import Batch, leaves
 from ..problems.supervised import penalty_of
 from ..tensors.fast_paths import gradients
-from ..tensors.parameters import Layout, trained_parameters
+from ..tensors.parameters import Layout, free_parameters, trained_parameters
 from ..tensors.vectors import LARGE
 from .determinism import seeded
 from .loading import BatchLoader
@@ -89,8 +89,7 @@ class Trial:
             parameter.data = value.to(parameter.dtype)
         yield module
         if self.initial.nbytes >= LARGE:  # A reference cycle may keep the module alive.
-            for parameter in _trained(module):
-                parameter.data = parameter.new_zeros(()).expand_as(parameter)
+            free_parameters(module)
 
     def indices(self, number: int) -> Tensor:
         return minibatch_indices(self.problem, self.data.train, number * self.problem._pass_size)
@@ -193,7 +192,11 @@ class Trial:
             )
 
     def _loss(self, module: nn.Module, number: int) -> Tensor:
-        inputs, targets = self.batch(number)
+        return self.loss_of(module, self.batch(number))
+
+    def loss_of(self, module: nn.Module, batch: Batch) -> Tensor:
+        """Return the loss that training differentiates."""
+        inputs, targets = batch
         loss = self.loss(call_model(module, inputs), targets)
         return loss if self.penalty is None else loss + self.penalty(module)
 

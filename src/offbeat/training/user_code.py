@@ -22,11 +22,13 @@ class UserCode:
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
         self._turn = 0
+        self.has_pauses = False
+        """Whether the user's code may run between any two events, as in a live simulation."""
 
     @property
     def runs_in_steps(self) -> bool:
-        """Whether the method, optimizer, schedule or cluster has code of the user's."""
-        return self._has_own_parts or has_global_step_hooks()
+        """Whether it may run between any two gradients, as in the user's method or optimizer."""
+        return self.has_pauses or self._has_own_parts or has_global_step_hooks()
 
     @cached_property
     def _has_own_parts(self) -> bool:

@@ -82,8 +82,8 @@ class VmapEvaluator(Evaluator):
     it is used often, and `programs` may be shared with other instances. A trace is used only if it
     gives bitwise the untraced results, so it does not matter when it takes over.
 
-    A trace freezes the values that the code reads, so it needs a `proof`, and serves only until one
-    of those values changes. With `requires_proof`, such a change is an `EvaluatorError`.
+    A trace freezes the values that the code reads, so it needs a `proof`. The caller must stop
+    using this backend once one of those values changes.
 
     Snapshots are copied straight into the rows of one reused matrix, which is evaluated when it is
     full or a result is due. After an `EvaluatorError`, unanswered jobs hold their own snapshots.
@@ -106,7 +106,6 @@ class VmapEvaluator(Evaluator):
         penalty: Penalty | None = None,
         expected_batches: int = 0,
         proof: Proof | None = None,
-        requires_proof: bool = False,
     ) -> None:
         self.layout = layout = Layout.of(module)
         spans = dict(zip(layout.names, layout.spans, strict=True))
@@ -128,7 +127,6 @@ class VmapEvaluator(Evaluator):
         """The final program for each key that has occurred, or None while it may yet be traced."""
         self._traced_from = RECURRING if expected_batches >= TRACE_COST else TRACE_COST
         self._proof = proof
-        self._requires_proof = requires_proof
         self._asked: list[PendingGradient] = []
         self._matrix = torch.empty(0)
         self._rows: Sequence[Tensor] = ()
@@ -187,7 +185,6 @@ class VmapEvaluator(Evaluator):
                 by_size.setdefault(len(job.samples), []).append(row)
         self._dropped.clear()
         try:
-            self._check_proof()
             for rows in by_size.values():
                 parameters = self._batched_parameters(rows, is_every_row=len(rows) == len(asked))
                 self._evaluate_batch([asked[row] for row in rows], parameters)
@@ -195,13 +192,6 @@ class VmapEvaluator(Evaluator):
             self._error = error
             for job, snapshot in zip(asked, self._rows, strict=False):
                 job.snapshot = snapshot.clone()
-
-    def _check_proof(self) -> None:
-        """Forget the proof if a value has changed. Untraced programs read the present values."""
-        if self._proof is not None and self._proof.has_changed():
-            self._proof = None
-            if self._requires_proof:
-                raise EvaluatorError("a value that the model, loss or penalty reads has changed")
 
     def _batched_parameters(self, rows: list[int], *, is_every_row: bool) -> dict[str, Tensor]:
         """Return the snapshots in `rows` by parameter name, padded with copies of the last."""

@@ -24,6 +24,7 @@ from torch.nn.modules.conv import _ConvNd
 from torch.nn.modules.dropout import _DropoutNd
 from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from .private_names import Library
 
@@ -31,6 +32,7 @@ TORCH = Library("torch", "2.10 to 2.16")
 BatchNorm = _BatchNorm
 Convolution = _ConvNd
 Dropout = _DropoutNd
+DispatchMode = TorchDispatchMode
 
 _DDP = "torch.nn.parallel:DistributedDataParallel"
 DDP_INTERNALS = TORCH.declare(
@@ -71,6 +73,7 @@ WAS_STEPPED, WRAPPED_BY_SCHEDULER = TORCH.declare(
 GRADIENT_HOOKS, ACCUMULATION_HOOKS, SPARSE_VALUES = TORCH.declare(
     "torch:Tensor", "_backward_hooks", "_post_accumulate_grad_hooks", "_values"
 )
+(OPERATOR_SCHEMA,) = TORCH.declare("torch._ops:OpOverload", "_schema")
 (MAKE_SUBCLASS,) = TORCH.declare("torch:Tensor", "_make_subclass")
 (SHARED_FD,) = TORCH.declare("torch:UntypedStorage", "_get_shared_fd")
 (LOCAL_TENSOR,) = TORCH.declare("torch.distributed.tensor:DTensor", "_local_tensor")
