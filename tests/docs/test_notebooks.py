@@ -19,26 +19,17 @@ NOTEBOOKS = {
 }
 SHORTER = {
     "seeds = [0, 1, 2]": "seeds = [0]",
-    # Tuning for time cannot be combined with tune="none".
-    "target=target, seeds=seeds": "target=target, rates=[lr], seeds=[0]",
-    "seeds=seeds, over=over": "rates=[lr / 2, lr], seeds=[0], over={n: over[n][-1:] for n in over}",
-    # `tuned` needs a comparison that selected its learning rates.
-    "[AsyncSGD()], problem, seeds=seeds": "[AsyncSGD()], problem, rates=[lr], seeds=[0]",
-    "seeds=[0]": "seeds=[0], tuning_seeds=[1000]",
-    "seeds=seeds": "tune='none', seeds=seeds",
-    "seeds=range(10)": "seeds=range(2)",
+    '"trials": 15': '"trials": 2',
+    "problem=base, seeds=seeds": "problem=base, rates=[lr], tuning_seeds=[1000], seeds=seeds",
+    "seeds=range(7)": "rates=None, tuning_seeds=None, seeds=[0, 1]",
     "Constant(), Cosine(), ": "Constant(), ",
-    '"constant", "cosine", ': '"constant", ',
-    "(0.5, 1, 2)": "(1, 2)",
-    "[1, 4, 16]": "[1, 4]",
-    "samples=1000": "samples=40",
+    "(1, 4, 16)": "(1, 4)",
     "samples=200 *": "samples=8 *",
     "warmup_epochs=2": "warmup_epochs=0.1",
-    "[32, 128, 512]": "[128, 512]",
-    "[0, 2, 8, 32]": "[0, 2]",
+    "[16, 64, 256]": "[64, 256]",
+    "(0, 2, 8, 32)": "(0, 2)",
     "workers=[2, 8]": "workers=[2]",
     "workers=16": "workers=2",
-    "(0.1, 0.3, 1, 3, 10)": "(0.1, 1)",
 }
 
 
@@ -60,8 +51,9 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
         joined.cells += map(nbformat.v4.new_code_cell, [*map(shortened, sources), "%reset -f"])
     client = NotebookClient(joined, config=Config({"KernelManager": {"transport": "ipc"}}))
     outputs = [output for cell in client.execute().cells for output in cell.get("outputs")]
-    assert sum("image/png" in output.get("data", {}) for output in outputs) == 14
-    assert not any("Warning" in output.get("text", "") for output in outputs)
+    assert sum("image/png" in output.get("data", {}) for output in outputs) == 13
+    # Importing Optuna warns in a kernel without ipywidgets.
+    assert not any(re.search("(?<!Tqdm)Warning", output.get("text", "")) for output in outputs)
     assert (tmp_path / "paper" / "loss.pdf").read_bytes().startswith(b"%PDF")
     assert any("over 2 seeds" in output.get("data", {}).get("text/html", "") for output in outputs)
     assert not list(tmp_path.rglob("comparison.yaml"))
@@ -70,7 +62,7 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
 def test_each_answer_of_the_course_project_has_at_most_ten_lines_and_a_saved_figure():
     cells = NOTEBOOKS["course-project"].cells
     answers = [cell for cell in cells if cell.cell_type == "code" and "plot(" in cell.source]
-    assert len(answers) == 13
+    assert len(answers) == 12
     for cell in answers:
         assert len(cell.source.splitlines()) <= 10
         assert sum("image/png" in output.get("data", {}) for output in cell.outputs) == 1
