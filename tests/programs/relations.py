@@ -132,6 +132,15 @@ def autocast(program, run, folder):
     with torch.no_grad():
         loss = float(models.loss_of(program)(model(inputs).float(), targets))
     assert abs(found - loss) <= 2e-4 * loss, f"16-bit outputs: {found}, not {loss}"
+    dtypes = set()
+
+    def noting(outputs, targets):
+        dtypes.update([outputs.dtype] if outputs.requires_grad else [])
+        return models.loss_of(program)(outputs, targets)
+
+    problem = calls.problem_of(program, lambda: nn.Sequential(run.model(), models.Rounded()))
+    simulate(program, problem=dataclasses.replace(problem, loss_function=noting))
+    assert dtypes == {torch.float32}, f"16-bit outputs: trained with {dtypes}"
 
 
 def batch_sizes(program, run, folder):

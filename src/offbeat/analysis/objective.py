@@ -35,6 +35,7 @@ from ..problems.means import (
     combine,
 )
 from ..problems.supervised import Penalty
+from ..problems.widening import widening
 from ..simulator.isolation import outside_callers_modes
 from ..tensors.parameters import with_own_storage
 from ..training.determinism import fork_generators
@@ -119,6 +120,7 @@ class Objective:
         self._penalty: Penalty | None = None
         if isinstance(loss_function, Penalized):
             loss_function, self._penalty = loss_function.loss, loss_function.penalty
+        loss_function = widening(loss_function, model)
         self.model, self.loss_function = model, loss_function
         self.parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
         if not self.parameters:

@@ -17,6 +17,7 @@ from ..core.suspensions import GradientRequest
 from ..problems import call_model
 from ..problems.batch import Batch
 from ..problems.supervised import penalty_of
+from ..problems.widening import widening
 from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import mix
 from ..training.experiment_setup import ExperimentSetup
@@ -70,7 +71,7 @@ class Trainer:
 
     def _loss(self, batch: Batch) -> Tensor:
         setup, (inputs, targets) = self._setup, batch
-        loss = setup.problem.loss(call_model(setup.module, inputs), targets)
+        loss = widening(setup.problem.loss, setup.module)(call_model(setup.module, inputs), targets)
         penalty = penalty_of(setup.problem)
         return loss if penalty is None else loss + penalty(setup.module)
 

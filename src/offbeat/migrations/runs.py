@@ -46,6 +46,11 @@ def is_from_other_release(record: Mapping[str, Any]) -> bool:
     return release != __version__ or record.get(FORMAT_KEY) != RUN.version
 
 
+def predates_widening(record: Mapping[str, Any]) -> bool:
+    """Return whether a run.json is of 0.21 or earlier, whose training loss could have 16 bits."""
+    return record.get(FORMAT_KEY, 1) < 4
+
+
 def _complete(run: SavedRun) -> None:
     """Releases up to 0.19 added fields without raising the version, so any of them may be there."""
     record = run.record

@@ -13,6 +13,7 @@ from offbeat.problems.joining import Part, are_close, copied, join
 from offbeat.problems.means import CHECKED_BATCHES, BatchMean, batch_mean, combine
 from offbeat.problems.problem import Problem
 from offbeat.problems.samples import Samples
+from offbeat.problems.widening import widening
 from offbeat.util.devices import is_out_of_memory
 from offbeat.util.random_state import keeping_random_state
 from offbeat.util.torch_private import tree_leaves
@@ -77,11 +78,12 @@ def _outputs_and_loss(
     kept: list[Any] = []
     means: list[BatchMean[Any] | None] = []
     deferred = DeferredMeans(problem, means)
+    loss = widening(problem.loss, model)
     for inputs, targets in samples.batches(size):
         outputs = call_model(model, inputs)
         kept.append(copied(outputs))
         if not deferred.add(outputs, targets, size):
-            means.append(batch_mean(problem.loss, outputs, targets, size))
+            means.append(batch_mean(loss, outputs, targets, size))
     deferred.finish()
     weights = [mean.weight if mean else 0 for mean in means]
     parts = [Part(outputs, size, weight) for outputs, weight in zip(kept, weights, strict=True)]

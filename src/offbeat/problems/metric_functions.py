@@ -19,6 +19,7 @@ from offbeat.problems.means import (
 )
 from offbeat.problems.problem import Problem
 from offbeat.problems.samples import Samples
+from offbeat.problems.widening import widening
 from offbeat.util.torch_private import tree_leaves
 
 Metric = Callable[[Any, Any], Any]
@@ -114,10 +115,11 @@ class MetricFunctions:
         size = self._problem._pass_size
         checked = CountedBatches.read(self._samples.sample(CHECKED_BATCHES * size), size)
         depends = partial(batch_dependence, problem=self._problem, name=name, tolerance=TOLERANCE)
+        loss = widening(self._problem.loss, self._model)
 
         def measure(outputs: Any, targets: Any) -> dict[str, Any]:
             # The loss shows which targets are ignored, and whether the outputs are random.
-            return {"loss": self._problem.loss(outputs, targets), name: function(outputs, targets)}
+            return {"loss": loss(outputs, targets), name: function(outputs, targets)}
 
         reasons: list[str] = []
         for batch, count in zip(checked, checked.counts, strict=True):

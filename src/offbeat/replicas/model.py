@@ -21,6 +21,7 @@ from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from ..problems.objective import take_noise_as_input
 from ..problems.supervised import penalty_of
+from ..problems.widening import widening
 from ..tensors.batch_norm import drop_running_statistics
 from ..training.batched_terms import FunctionalPenalty
 from ..training.experiment_setup import ExperimentSetup
@@ -88,7 +89,7 @@ class StackedModel:
         self._penalty = None if penalty is None else FunctionalPenalty(module, penalty)
         self.is_thread_safe = self.layers is not None and penalty is None
         """False if `functional_call` swaps the module's parameters."""
-        self._loss = setup.problem.loss
+        self._loss = widening(setup.problem.loss, module)
         self.is_cross_entropy = _uses_cross_entropy(setup.problem)
         with torch.no_grad():
             self.working_bytes = setup.initial.nbytes + _activation_bytes(module, inputs.clone())

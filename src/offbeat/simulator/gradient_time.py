@@ -15,6 +15,7 @@ from ..problems import CSV, CausalLM, ImageFolder, Problem, call_model
 from ..problems.batch import to_device
 from ..problems.datasets import private_copy
 from ..problems.own import is_own_problem
+from ..problems.widening import widening
 from ..python_state.instances import leaving_no_state
 from ..tensors.fast_paths import gradients
 from ..training.determinism import seeded
@@ -78,7 +79,9 @@ def _measure(experiment: Experiment) -> float:
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
             with leaving_no_state(problem, module, device):
                 began = time.perf_counter()
-                gradients(problem.loss(call_model(module, inputs), targets), parameters)
+                gradients(
+                    widening(problem.loss, module)(call_model(module, inputs), targets), parameters
+                )
                 if device.type != "cpu":
                     torch.accelerator.synchronize(device)
                 times.append(time.perf_counter() - began)

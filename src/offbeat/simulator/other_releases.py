@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import fmean, stdev
 
 import torch
+from torch import Tensor, nn
 
 from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import distinct_parts
 from ..experiments.identity.reachable import keeping_generators
-from ..migrations.runs import is_from_other_release
+from ..migrations.runs import is_from_other_release, predates_widening
+from ..problems import Samples
+from ..problems.batch import are_identical, call_model
 from ..problems.evaluation import evaluate_model
+from ..problems.joining import copied
 from ..problems.supervised import micro_batch_size_of
+from ..problems.widening import has_16_bits, widening
 from ..python_state.instances import leaving_no_state, loss_in_eval_mode
 from ..runs.earlier_runs import read_record
 from ..runs.files import read_run
@@ -55,7 +61,7 @@ def changed_model(runs: Iterable[tuple[Path, Experiment]]) -> str | None:
 
 
 def changed_metric(folder: Path, experiment: Experiment) -> str | None:
-    """Evaluate a saved model again, and describe a final metric that it no longer gives.
+    """Evaluate a saved model again, and describe a metric or a loss that has changed since.
 
     Raises:
         ValueError: if the model cannot be evaluated.
@@ -69,11 +75,14 @@ def changed_metric(folder: Path, experiment: Experiment) -> str | None:
     evaluate = functools.cache(functools.partial(_final_metrics, run, size))
     try:
         metrics = evaluate(0)
+        is_outdated = predates_widening(read_record(folder)) and _is_widened(run)
     except Exception as error:  # The user's code may raise anything.
         raise ValueError(
             f"cannot check the model in {folder} ({type(error).__name__}: {error}); restore the "
             "code and data that trained it, or choose another directory"
         ) from error
+    if is_outdated:
+        return f"the model in {folder} was trained on a loss in 16 bits, which now has 32"
     is_precise = run.vector.itemsize >= 4 and torch.device(experiment.device).type == "cpu"
     tolerance = ROUNDING if is_precise else HALF_ROUNDING
     initial = run.metrics[0].as_dict()
@@ -89,12 +98,37 @@ def changed_metric(folder: Path, experiment: Experiment) -> str | None:
     return None
 
 
-@outside_callers_modes()
 def _final_metrics(run: Run, batch_size: int | None, draw: int) -> dict[str, float]:
+    problem = run.experiment.problem
+    is_usual = batch_size == problem.batch_size or micro_batch_size_of(problem)
+    with _final_model(run, draw) as (model, samples):
+        return evaluate_model(problem, model, samples, None if is_usual else batch_size)
+
+
+@torch.no_grad()
+def _is_widened(run: Run) -> bool:
+    """Return whether `widening` changes the loss, which may also widen the outputs itself."""
+    problem = run.experiment.problem
+    with _final_model(run, 0) as (model, samples):
+        inputs, targets = next(samples.batches(problem._pass_size))
+        outputs = call_model(model, inputs)
+        if not has_16_bits(outputs):
+            return False
+        losses: list[Tensor] = []
+        for loss in (problem.loss, widening(problem.loss, model)):
+            with seeded(0, torch.device(run.experiment.device)):
+                losses.append(loss(*copied((outputs, targets))))
+    return not are_identical(*losses)
+
+
+@contextmanager
+def _final_model(run: Run, draw: int) -> Generator[tuple[nn.Module, Samples]]:
+    """Yield a run's model and its evaluated samples, in a block that leaves no trace."""
     experiment = run.experiment
     problem = experiment.problem
     device = torch.device(experiment.device)
     with (
+        outside_callers_modes(),
         keeping_generators(experiment),
         using_threads(experiment.threads),
         leaving_no_state(problem, None, device, run._python_state),
@@ -103,10 +137,8 @@ def _final_metrics(run: Run, batch_size: int | None, draw: int) -> dict[str, flo
         models = run._models(device)
         model = models.trained(run.state_dict, run._frozen, python_state=run._python_state)
         samples = getattr(problem.data(), experiment.evaluate_on).to(device)
-        is_usual = batch_size == problem.batch_size or micro_batch_size_of(problem)
-        size = None if is_usual else batch_size
         with seeded(experiment.seed + draw, device):
-            return evaluate_model(problem, model, samples, size)
+            yield model, samples
 
 
 def differing_loss(

@@ -14,6 +14,8 @@ from ..experiments.experiment import Experiment
 from ..experiments.identity.input_record import InputRecord, record_inputs, settings_checksum
 from ..experiments.overrides import replaced
 from ..problems.supervised import DEFAULT_FRACTION, Supervised
+from ..problems.widening import WIDENS
+from ..util.callers import set_context_var
 from .kept_variables import keeping_variables
 from .probe import Probe, changed_beginning, probe
 
@@ -112,16 +114,17 @@ def check_probes(
 
 def _begins_as_before(olds: Sequence[Probe], experiment: Experiment) -> bool:
     """Return whether the saved probes match one that follows the rules of an earlier release."""
-    candidates: list[Experiment] = []
+    candidates = [experiment]
     problem = experiment.problem
     is_tracked = "validation" in experiment.track and experiment.data_version is None
     if is_tracked and isinstance(problem, Supervised) and problem.validation == DEFAULT_FRACTION:
         # Without `track`, the probe of such a run had no hold-out.
         candidates.append(replace(experiment, problem=problem._with_validation(None), track=()))
-    for candidate in candidates:
-        earlier = probe(candidate)
-        if earlier and not changed_beginning(olds, earlier, candidate):
-            return True
+    with set_context_var(WIDENS, False):
+        for candidate in candidates:
+            earlier = probe(candidate)
+            if earlier and not changed_beginning(olds, earlier, candidate):
+                return True
     return False
 
 

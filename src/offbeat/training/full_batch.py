@@ -20,6 +20,7 @@ from ..problems.means import (
 )
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import micro_batch_size_of, penalty_of
+from ..problems.widening import widening
 from ..tensors.batch_norm import is_batch_norm
 from ..tensors.missing import mark_only
 from ..util.torch_private import Dropout
@@ -54,7 +55,8 @@ def chunk_size(
         if any(is_batch_norm(layer) and layer.training for layer in module.modules()):
             reason = "batch norm normalizes each chunk separately"
         else:
-            reason = batch_dependence(module, problem.loss, CountedBatches.read(subset, size))
+            loss = widening(problem.loss, module)
+            reason = batch_dependence(module, loss, CountedBatches.read(subset, size))
     if reason is None:
         return size, None
     # Use one pass if the activations of a whole shard, extrapolated from one chunk, fit.
@@ -83,6 +85,7 @@ class FullBatchEvaluator(Evaluator):
         self._backward = Backward(module, scales=scales_loss)
         self.buffer = EvaluationBuffer(module)
         self._problem = problem
+        self._loss = widening(problem.loss, module)
         self._loader = loader
         self._chunk_size = chunk_size
 
@@ -122,7 +125,7 @@ class FullBatchEvaluator(Evaluator):
         """
         self.buffer.hold(snapshot)
         outputs = call_model(self.buffer.module, batch[0])
-        loss, weight = weighted_on_device(self._problem.loss, outputs, batch[1], samples)
+        loss, weight = weighted_on_device(self._loss, outputs, batch[1], samples)
         loss = self._with_penalty(loss)
         tensors, unused = self._backward.gradients(loss, None)
         share = weight / total_weight.add_(weight)
@@ -146,7 +149,7 @@ class FullBatchEvaluator(Evaluator):
         """Return a chunk's loss and its weight, which is 0 if all of its targets are ignored."""
         inputs, targets = batch
         outputs = call_model(self.buffer.module, inputs)
-        mean = batch_mean(self._problem.loss, outputs, targets, samples)
+        mean = batch_mean(self._loss, outputs, targets, samples)
         if mean is None:
             return torch.zeros(()), 0.0
         return self._with_penalty(mean.value), mean.weight

@@ -28,6 +28,7 @@ from ..problems import Samples, call_model
 from ..problems.batch import Batch, map_tensors
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import Penalty
+from ..problems.widening import widening
 from ..tensors.missing import mark_only, marked_tensors
 from ..tensors.parameters import (
     COPIED,
@@ -246,7 +247,7 @@ class SerialEvaluator(Evaluator):
         self._marks = marks
         self._backward = Backward(module, scales=scales_loss)
         self.buffer = EvaluationBuffer(module, is_proved=is_proved)
-        self._loss = loss
+        self._loss = widening(loss, module)
         self._train = train
         self._allocate = new
 

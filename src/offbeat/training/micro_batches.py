@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from ..problems import DatasetSplit, Problem, Samples, call_model
+from ..problems.widening import widening
 from .determinism import seeded
 
 MIN_CHECKED = 3
@@ -44,7 +45,8 @@ def require_mean_loss(problem: Problem, module: nn.Module, train: Samples) -> No
         if isinstance(few, DatasetSplit):
             few = few.in_memory()
         batches = [*few.batches(2 * half), *few.batches(half)]
-        whole, *halves = (problem.loss(call_model(module, x), y).item() for x, y in batches)
+        loss = widening(problem.loss, module)
+        whole, *halves = (loss(call_model(module, x), y).item() for x, y in batches)
     mean = sum(halves) / 2
     if mean and whole / mean > SUM_RATIO:
         raise ValueError(

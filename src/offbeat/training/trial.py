@@ -20,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 from ..problems import Data, Problem, call_model
 from ..problems.batch import Batch, leaves
 from ..problems.supervised import penalty_of
+from ..problems.widening import widening
 from ..tensors.fast_paths import gradients
 from ..tensors.parameters import Layout, free_parameters, trained_parameters
 from ..tensors.vectors import LARGE
@@ -197,7 +198,7 @@ class Trial:
     def loss_of(self, module: nn.Module, batch: Batch) -> Tensor:
         """Return the loss that training differentiates."""
         inputs, targets = batch
-        loss = self.loss(call_model(module, inputs), targets)
+        loss = widening(self.loss, module)(call_model(module, inputs), targets)
         return loss if self.penalty is None else loss + self.penalty(module)
 
     def _backward(self, module: nn.Module, number: int) -> Sketch:

@@ -13,6 +13,7 @@ from ..problems import Data, Objective, Problem, Samples, call_model
 from ..problems.classification import first_invalid_class
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import penalty_of
+from ..problems.widening import widening
 from ..tensors.batch_norm import is_batch_norm, require_reestimable
 from ..tensors.checks import require_initialized, require_separate_memory
 from ..tensors.parameters import trained_parameters
@@ -101,7 +102,7 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
         with torch.no_grad(), GlobalRandomState(0).active():
             for part in (data.train, data.validation, data.test):
                 _require_classes(problem, module, outputs, part)
-        loss = _checked_loss(problem, outputs, targets)
+        loss = _checked_loss(problem, module, outputs, targets)
         if (penalty := penalty_of(problem)) is not None:
             loss = loss + penalty(module)
         draws = not all(map(torch.equal, states_before, _generator_states(module)))
@@ -202,11 +203,11 @@ def _forward_at_other_parameters(module: nn.Module, inputs: Any) -> None:
         parameter.data = value
 
 
-def _checked_loss(problem: Problem, outputs: Any, targets: Any) -> Tensor:
+def _checked_loss(problem: Problem, module: nn.Module, outputs: Any, targets: Any) -> Tensor:
     """Compute the loss. Raise ValueError unless it is a scalar tensor."""
     name = type(problem).__name__
     try:
-        loss = problem.loss(outputs, targets)
+        loss = widening(problem.loss, module)(outputs, targets)
     except Exception as error:
         raise ValueError(
             f"{name}: the loss cannot compare the model's output{_shape_text(outputs)} with "
@@ -261,7 +262,7 @@ def _require_classes(problem: Problem, module: nn.Module, outputs: object, part:
     # Use the CPU: on a GPU, an index out of range would end the process.
     logits, targets = call_model(module, inputs).cpu(), targets.cpu()
     try:
-        problem.loss(logits, targets)
+        widening(problem.loss, module)(logits, targets)
     except Exception as error:
         raise ValueError(
             f"{type(problem).__name__}: targets contain class {wrong_class} but the model has "

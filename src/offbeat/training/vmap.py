@@ -17,6 +17,7 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from ..problems import Samples, Split
 from ..problems.objective import take_noise_as_input
 from ..problems.supervised import Penalty
+from ..problems.widening import widening
 from ..tensors.batch_norm import drop_running_statistics
 from ..tensors.missing import MISSING
 from ..tensors.parameters import Layout, trained_parameters
@@ -115,9 +116,10 @@ class VmapEvaluator(Evaluator):
         self._module = module
         self.draw_noise = take_noise_as_input(module)
         added = None if penalty is None else FunctionalPenalty(module, penalty)
+        loss_function = widening(loss, module)
 
         def loss_of(parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
-            value = loss(functional_call(module, parameters, (inputs,)), targets)
+            value = loss_function(functional_call(module, parameters, (inputs,)), targets)
             return value if added is None else value + added.at(parameters)
 
         self._loss_of = loss_of

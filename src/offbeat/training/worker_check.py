@@ -26,6 +26,7 @@ from ..problems import Samples
 from ..problems.batch import call_model
 from ..problems.datasets import private_copy
 from ..problems.seeding import GlobalRandomState
+from ..problems.widening import widening
 from ..python_state.instances import leaving_no_state
 from ..system.pickling import clone
 from ..tensors.parameters import Layout, trained_parameters
@@ -98,7 +99,7 @@ def _steps(experiment: Experiment) -> Iterator[float]:
     def loss_on(split: Samples) -> Tensor:
         batch = next(private_copy(split).batches(min(problem._pass_size, _MAX_BATCH_SIZE)))
         inputs, targets = data.augment(*batch) if data.augment and split is data.train else batch
-        return problem.loss(call_model(model, inputs), targets)
+        return widening(problem.loss, model)(call_model(model, inputs), targets)
 
     yield loss_on(data.train).item()
     layout = Layout.of(model)

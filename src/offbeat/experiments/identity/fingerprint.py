@@ -17,6 +17,7 @@ from ...problems.datasets import private_copy
 from ...problems.preloading import Preloaded
 from ...problems.samples import Samples
 from ...problems.seeding import GlobalRandomState
+from ...problems.widening import widening
 from ...python_state.instances import leaving_no_state
 from ...util.devices import using_threads
 from ...util.torch_private import unwrap_compiled
@@ -67,7 +68,10 @@ def _measure_model(problem: Problem, train: Samples) -> list[float]:
         if (augment := problem.data().augment) is not None:
             inputs, targets = augment(inputs, targets)
         outputs = call_model(model, inputs)
-        loss = problem.loss(outputs, targets)
+        try:
+            loss = problem.loss(outputs, targets)  # Saved fingerprints must stay comparable.
+        except RuntimeError:
+            loss = widening(problem.loss, model)(outputs, targets)
     parameters = list(model.parameters())
     measured = [parameters, inputs, targets]
     if all(p.element_size() > 2 for p in parameters):  # Half precision rounds too coarsely.
