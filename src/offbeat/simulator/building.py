@@ -16,7 +16,7 @@ from ..experiments.overrides import full_name_hint, replaced
 from ..experiments.parsing.command_options import EXPERIMENT_FIELDS
 from ..experiments.tracked import Tracked
 from ..problems import Digits, Partition
-from ..problems.tasks.user_data import DataVersion
+from ..problems.data_versions import DataVersion
 from ..schedule import Schedule
 from ..util.call_syntax import require_keywords
 from .gradient_time import DEFAULT_SECONDS, dismiss_gradient_time
