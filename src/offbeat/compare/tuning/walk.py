@@ -96,7 +96,9 @@ class Walk(RateSearch):
         below, above = _drop(leader, lower), _drop(leader, higher)
         if below == math.inf or below + above == 0:
             return leader.rate
-        parts = -1 if above == math.inf else round(PARTS / 2 * (below - above) / (below + above))
+        top = -1 if above == math.inf else PARTS / 2 * (below - above) / (below + above)
+        # The score often rises up to a cliff, which would push a parabola's top too far down.
+        parts = max(-1, round(top))
         return float(f"{leader.rate * 10 ** (parts / PARTS / 2):.2g}")
 
 
