@@ -21,7 +21,7 @@ from torch import Tensor
 from ..experiments.identity.sent_variables import SentVariables, set_variables, variables_to_send
 from ..problems import Data, Samples
 from ..problems.batch import Batch, send_batch
-from ..problems.datasets import is_lazy_dataset
+from ..problems.datasets import is_lazy_dataset, reading_time
 from ..problems.seeding import GlobalRandomState
 from ..system.forks import shares_imports
 from ..system.main_script import importing_main
@@ -79,6 +79,9 @@ class BatchLoader:
     def read(self, indices: Tensor, seed: int) -> Batch:
         """Return a batch. If prefetching it failed, it is read in this process."""
         future = self._pending.pop((seed, indices.cpu().numpy().tobytes()), None)
+        if future is not None:
+            with reading_time(self._data.train):
+                future.exception()  # Wait for the reader.
         if future is not None and future.exception() is None:
             batch = send_batch(pickle.loads(future.result()), self._device)
         else:
