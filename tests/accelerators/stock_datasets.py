@@ -15,6 +15,7 @@ from torchvision.transforms import v2
 
 from offbeat.problems import DatasetSplit, datasets
 from offbeat.problems.seeding import GlobalRandomState
+from offbeat.problems.stock import reader
 from offbeat.simulator import slow_reading
 from offbeat.training.graphs.capture import warm_up
 from offbeat.util.devices import send
@@ -89,6 +90,19 @@ def test_a_graph_gathers_through_wrappers_that_a_callback_edits():
     run = trained(lambda dataset: dataset, "auto")
     assert (run.resolved["evaluator"], run.reasons["data"]) == ("graph", "transformed in batches")
     assert_same(run, trained(OneByOne, "serial"))
+
+
+def test_a_dataset_is_checked_only_after_the_user_s_code_may_have_run(monkeypatch):
+    checks = []
+    steps_of = reader.steps_of
+    monkeypatch.setattr(reader, "steps_of", lambda inner: checks.append(inner) or steps_of(inner))
+
+    def checks_in(gradients):
+        checks.clear()
+        simulate(problem_of(stock_dataset(FIXED)), gradients=gradients, evaluate_every=1000)
+        return len(checks)
+
+    assert checks_in(48) == checks_in(16)
 
 
 class Slow(OneByOne):

@@ -24,6 +24,7 @@ class GraphBatches:
         """The proof of `augment`, for as long as that is part of the graphs."""
         self._has_begun = False
         self._check_augment = setup.user_code.cached(self._forget_changed_augment)
+        self._fixed_gather = setup.user_code.cached(setup.data.train.fixed_gather)
 
     def inputs_of(self, indices: Tensor, seed: int) -> Inputs:
         return self.gathered(indices, seed) or self.read(indices, seed)
@@ -36,7 +37,7 @@ class GraphBatches:
             self.augment_proof = self._proof_of_augment(indices, seed)
         self._check_augment()
         if data.augment is None or self.augment_proof is not None:
-            gather = data.train.gather(indices, seed)
+            gather = self._fixed_gather()(indices, seed)
             if gather is not None:
                 return Inputs(gather.choice, len(indices), seed, gather.function, data.augment)
         return None
