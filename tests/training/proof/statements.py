@@ -4,7 +4,6 @@ import argparse
 import dataclasses
 import enum
 import functools
-import itertools
 import random
 import threading
 import time
@@ -22,7 +21,7 @@ from offbeat.problems import Split, Supervised
 
 CALLS = 0
 SEEN = []
-COUNTER = itertools.count()
+COUNTER = iter(range(1 << 30))
 GENERATOR = torch.Generator()
 
 
