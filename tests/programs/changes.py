@@ -62,6 +62,19 @@ class Hooked(nn.Module):
         return self.finish(self.tap(self.model(x)))
 
 
+class Tempered(nn.Module):
+    """Has an attribute that the optimizer sets on every instance."""
+
+    def __init__(self, model, instances):
+        super().__init__()
+        self.model = model
+        self.temperature = 1.0
+        instances.append(self)
+
+    def forward(self, x):
+        return self.model(x) / self.temperature
+
+
 class Change:
     """Wraps the model factory, the loss and the optimizer of one run, or of one plain loop."""
 
@@ -70,6 +83,7 @@ class Change:
         self.workers = program.workers
         self.workers_per_model = program.workers if is_loop else 1
         self.weight = torch.zeros(()) if self.kind == "annealed_tensor" else 0.0
+        self.models = []
         self.calls = None
         """The number of gradients since the first step."""
 
@@ -78,6 +92,8 @@ class Change:
             return lambda: Dropping(factory(), self.workers_per_model)
         if self.kind == "dropped":
             return lambda: Abandoning(factory(), lambda: self.calls is None)
+        if self.kind == "edited_model":
+            return lambda: Tempered(factory(), self.models)
         if self.kind == "hook_and_lambda":
             return lambda: Hooked(factory())
         return factory
@@ -110,6 +126,9 @@ class Change:
             self.weight = (step // 2) / 4
         elif self.kind == "annealed_tensor":
             self.weight.fill_((step // 2) / 4)
+        elif self.kind == "edited_model":
+            for model in self.models if step == 2 else ():
+                model.temperature = 2.0
         elif self.calls is None:
             self.calls = 0
 

@@ -166,6 +166,7 @@ METHOD_FIELDS = CHOICE_FIELDS | {
 
 TOKEN_MODELS = ["embedding", "sparse", "gru", "transformer", "tied"]
 CHANGES = ["annealed", "annealed_tensor", "late_term", "layer_drop", "hook_and_lambda", "dropped"]
+CHANGES += ["edited_model"]
 TRAITS = {
     # The model
     "model": ["mlp", "cnn", "cnn_bn", "bn", "dropout", "layer_norm", "masked", *TOKEN_MODELS],

@@ -1,6 +1,7 @@
 """What the user's code changes during a run reaches the same gradients under every backend."""
 
 import random
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
@@ -122,6 +123,25 @@ def test_no_gradient_keeps_a_value_that_an_optimizer_has_changed(method, evaluat
         return simulate(own, method, optimizer=partial(Annealing, lr=0.02), evaluator=evaluator)
 
     assert_agree(trained(evaluator), trained("serial"))
+
+
+@pytest.mark.parametrize("method", [AsyncSGD(), ADPSGD()])
+def test_a_change_just_after_a_checkpoint_reaches_the_gradients_computed_before(method, tmp_path):
+    def trained(stop=None, **settings):
+        def progress(row):
+            if row.samples == stop:
+                raise KeyboardInterrupt
+            loss.label_smoothing = 0.9 * (row.samples >= 96)
+
+        loss = nn.CrossEntropyLoss()
+        return simulate(problem(loss=loss), method, samples=160, progress=progress, **settings)
+
+    saving = {"directory": tmp_path, "checkpoint": 1e-6, "resume": True}
+    with suppress(KeyboardInterrupt):
+        trained(stop=96, **saving)
+    resumed = trained(**saving)
+    assert torch.equal(resumed.vector, trained().vector)
+    assert_agree(resumed, trained(evaluator="serial"))
 
 
 class Cropping(nn.Linear):
