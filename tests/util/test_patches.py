@@ -149,5 +149,5 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "problems/stock/steps.py",  # Recognizes torchvision's own method, and declines if in doubt.
         "training/proof/trace.py",  # Observes the user's code, and fails if in doubt.
         "training/proof/operators.py",
-        "training/proof/watch.py",
+        "training/proof/reach.py",
     }

@@ -68,7 +68,7 @@ STATEMENTS = {
     "global CALLS; CALLS += 1": "each gradient changes CALLS",
     "ADVANCE()": "each gradient changes count",
     "self = self.norm": "",
-    "del self.sizes": CHANGES,
+    "del self.sizes": "raised",
     "del self.sizes[0]": CHANGES,
     "setattr(self, 'step', 1)": CHANGES,
     "self.__dict__['step'] = 1": CHANGES,

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from ...util.torch_private import OPERATOR_SCHEMA, DispatchMode, tree_leaves
+from .reach import Reach, address
 from .trace import Trace
-from .watch import Watch, address
 
 _NAMESPACES = ("aten", "prims", "prim", "profiler", "torchvision")
 """The kernels of other operators may be the user's code."""
@@ -19,10 +19,10 @@ _NAMESPACES = ("aten", "prims", "prim", "profiler", "torchvision")
 class Operators(DispatchMode):
     """Tells a trace what the operators do. A write counts even if it leaves the same values."""
 
-    def __init__(self, trace: Trace, watch: Watch | None) -> None:
+    def __init__(self, trace: Trace, reach: Reach | None) -> None:
         super().__init__()
         self._trace = trace
-        self._watch = watch
+        self._reach = reach
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -44,24 +44,24 @@ class Operators(DispatchMode):
                 trace.note_read(caller)
             if func.namespace not in _NAMESPACES or values.get("generator") is not None:
                 trace.obstacle = f"`{func.name()}` has its own kernel or generator"
-            if self._watch is not None:
-                self._check_lasting(self._watch, func, values)
+            if self._reach is not None:
+                self._check_lasting(self._reach, func, values)
             return func(*args, **(kwargs or {}))
         finally:
             trace.is_paused = was_paused
 
-    def _check_lasting(self, watch: Watch, operator: Any, values: dict[str, Any]) -> None:
+    def _check_lasting(self, reach: Reach, operator: Any, values: dict[str, Any]) -> None:
         trace = self._trace
         for argument in OPERATOR_SCHEMA.of(operator).arguments:
             is_written = argument.alias_info is not None and argument.alias_info.is_write
             is_written |= argument.name == "running_mean" and bool(values.get("training"))
             for tensor in tree_leaves(values.get(argument.name)):
                 memory = address(tensor) if isinstance(tensor, Tensor) else 0
-                if memory in watch.statistics:
+                if memory in reach.statistics:
                     if not _only_updates_statistics(operator, values, tensor):
-                        trace.obstacle = f"the code uses {watch.statistics[memory]}"
-                elif is_written and memory in watch.memory:
-                    trace.obstacle = f"each gradient writes to {watch.memory[memory]}"
+                        trace.obstacle = f"the code uses {reach.statistics[memory]}"
+                elif is_written and memory in reach.memory:
+                    trace.obstacle = f"each gradient writes to {reach.memory[memory]}"
         trace.look_for_change()
 
 
