@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -28,8 +28,9 @@ def seed_generators(seed: int, device: torch.device) -> None:
         return
     accelerator: Any = torch.get_device_module(device)
     generators = getattr(accelerator, "default_generators", ())
-    if generators and device.index is not None:
-        generators[device.index].manual_seed(seed)
+    index = cast("int | None", device.index)
+    if generators and index is not None:
+        generators[index].manual_seed(seed)
     else:
         accelerator.manual_seed(seed)
 
