@@ -144,7 +144,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "experiments/identity/imported_code.py",
         "experiments/identity/sent_variables.py",
         "experiments/identity/tolerant.py",
-        "simulator/kept_variables.py",
+        "simulator/user_state.py",  # Finds the cell of a closure's variable.
         "core/messages.py",
         "problems/stock/steps.py",  # Recognizes torchvision's own method, and declines if in doubt.
         "training/proof/trace.py",  # Observes the user's code, and fails if in doubt.
