@@ -39,7 +39,7 @@ class GraphBatches:
         if data.augment is None or self.augment_proof is not None:
             gather = self._fixed_gather()(indices, seed)
             if gather is not None:
-                return Inputs(gather.choice, len(indices), seed, gather.function, data.augment)
+                return Inputs(gather.choice, indices.numel(), seed, gather.function, data.augment)
         return None
 
     def read(self, indices: Tensor, seed: int) -> Inputs:

@@ -60,7 +60,7 @@ class OnePass(Computation):
 
     def loss_of(self, reports: Sequence[list[float]]) -> float | None:
         ((loss, total),) = reports
-        return loss if math.isfinite(loss) and math.isfinite(total) else None
+        return loss if math.isfinite(loss + total) else None
 
     def eagerly(self, job: PendingGradient, passes: Sequence[Pass]) -> None:
         ((job.batch, _),) = passes

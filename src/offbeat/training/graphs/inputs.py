@@ -36,6 +36,8 @@ class Inputs:
 
     @cached_property
     def tensors(self) -> list[Tensor]:
+        if self.gather is not None:
+            return [self.values]
         return [leaf for leaf in leaves(self.values) if isinstance(leaf, Tensor)]
 
     @cached_property

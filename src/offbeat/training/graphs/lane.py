@@ -101,7 +101,7 @@ class Lane:
         self._for_model.manual_seed(job.seed)
         # The caller's stream will use the gradient, so it allocates the memory.
         gradient = torch.empty_like(job.snapshot)
-        self.stream.wait_stream(torch.accelerator.current_stream(self._device))
+        self.stream.wait_stream(torch.accelerator.current_stream(self._device.index))
         with self.stream:
             self._flat.copy_(job.snapshot)
             for tensor in self._sums:
