@@ -64,7 +64,6 @@ class Lane:
         generator: Any = default_generator(self._device)
         values = inputs.copy_on(self._device)
         tensors = [leaf for leaf in leaves(values) if isinstance(leaf, Tensor)]
-        computation.buffer.bind(self._flat)
         if IS_ROCM:
             self._create_handles(computation, inputs)
         pool = self._graphs[0].pool() if self._graphs else None
@@ -75,6 +74,7 @@ class Lane:
         with self.stream, capturing(graph, self._device, states, pool):
             batch = inputs.batch_from(values)
             generator.graphsafe_set_state(self._for_model)
+            computation.buffer.bind(self._flat)  # Any copy that this makes belongs to the graph.
             outputs = computation.record(self._flat, self._sums, (batch, inputs.samples))
         self._captured.append(_Captured(graph, tensors, outputs, computation))
 
@@ -83,9 +83,9 @@ class Lane:
 
         def work() -> None:
             batch = inputs.batch_from(inputs.copy_on(self._device))
-            computation.record(self._flat, self._sums, (batch, inputs.samples))
+            computation.record(flat, self._sums, (batch, inputs.samples))
 
-        self._flat.zero_()
+        flat = torch.zeros_like(self._flat)
         self.stream.wait_stream(torch.accelerator.current_stream(self._device))
         with self.stream:
             warm_up(work, self._device)
