@@ -158,7 +158,7 @@ LOSSES = {
     "squared error": lambda o, t: F.mse_loss(o[:, 0], t.float()),
 }
 BACKENDS = ("serial", "vmap", "replicas", "full batch")
-UNPROVED = ("frozen by forward", "parametrized", "counting", "hook", "hook on a kept model")
+UNPROVED = ("frozen by forward", "counting", "hook", "hook on a kept model")
 REFUSED = {
     **{(model, "vmap"): "does not run gradient hooks" for model in MODELS if "hook" in model},
     **{(model, "replicas"): "require code with a proof" for model in UNPROVED},

@@ -1,6 +1,7 @@
 """Statements for a model's `forward`, with what the observation finds in each."""
 
 import argparse
+import contextlib
 import dataclasses
 import enum
 import functools
@@ -171,6 +172,7 @@ STATEMENTS = {
     "x = x.view(-1, np.prod(x.shape[1:])) / np.sqrt(2)": "",
     "with nn.attention.sdpa_kernel(nn.attention.SDPBackend.MATH): pass": "limit: `sdpa_kernel`",
     "x = x * random.uniform(1, 2)": "Random.random`",
+    "with contextlib.suppress(RuntimeError): x = x + 1": "limit: `suppress`",
     "x = x * F.one_hot(x.argmax(1), 4)": "",
     "x = x * torch.distributions.Normal(x, 1.0).log_prob(x / 2)": "",
 }
@@ -234,6 +236,7 @@ def hosted(function):
 
 def model_with(statement):
     names = globals() | {"F": F, "np": np, "random": random, "time": time, "checkpoint": checkpoint}
+    names["contextlib"] = contextlib
     lines = ["x = nn.Linear.forward(self, x)", statement, "return x"]
     exec("\n    ".join(["def forward(self, x):", *lines]), names)
     return functools.partial(hosted, names["forward"])

@@ -50,6 +50,9 @@ class Reachable(Digester):
             self.imported[f"{value.__module__}:{value.__qualname__}"] = value
         return super().digest(value, files=False)
 
+    def _add_sources(self, module: str) -> bool:
+        return module in sys.modules and _is_users(sys.modules[module])  # No file is read.
+
     def _code_components(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
         yield from super()._code_components(code, namespace)
         for module, name in _module_attributes(code, namespace):

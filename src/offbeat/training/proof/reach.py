@@ -52,7 +52,7 @@ MAX_ARRAY_BYTES = 1 << 20
 """An array has no version, so all of it is compared."""
 COMPARED_BYTES = 16 << 10
 """How much of each tensor is compared, since its version misses a write through `.data`."""
-_IGNORED = (logging.Logger, Samples, Usage)
+_IGNORED = (logging.Logger, Usage)
 _TRANSPARENT = (
     *(object, dict, list, tuple, set, frozenset, deque, OrderedDict, defaultdict, SimpleNamespace),
     *(CellType, FunctionType, MethodType, partial, property, staticmethod, classmethod),
@@ -225,7 +225,7 @@ class Reach:
             or {"__dict__", "__reduce_ex__"} & trace.attributes
             or any(map(_reads_attributes, bases))
         )
-        if not is_layer and (is_read_by_name or isinstance(owner, Problem)):
+        if not is_layer and (is_read_by_name or isinstance(owner, Problem | Samples)):
             parts = self._entries(own, sorted(trace.attributes))
         else:
             self._contents(own, "")
