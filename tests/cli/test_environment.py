@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+import offbeat.api
 from offbeat.cli import main
-from offbeat.cli.commands import simulate as simulate_command
 from offbeat.cli.directories import lock_directory, output_directory
 from offbeat.cli.errors import UsageError
 from offbeat.runs import locks
@@ -93,7 +93,7 @@ def test_a_run_in_progress_cannot_be_resumed(real: Path, capsys):
 
 
 def test_a_run_locks_its_directory_until_it_ends(monkeypatch):
-    simulate, tried = simulate_command.simulate_in, []
+    simulate, tried = offbeat.api.simulate_in, []
 
     def meanwhile(*arguments, **keywords):
         with (
@@ -104,7 +104,7 @@ def test_a_run_locks_its_directory_until_it_ends(monkeypatch):
         tried.append("out")
         return simulate(*arguments, **keywords)
 
-    monkeypatch.setattr(simulate_command, "simulate_in", meanwhile)
+    monkeypatch.setattr(offbeat.api, "simulate_in", meanwhile)
     assert main(["simulate", *SMALL, "--out", "out"]) == 0
     assert tried == ["out"]
     with lock_directory(Path("out")):

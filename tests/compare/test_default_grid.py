@@ -80,10 +80,8 @@ def searched(search, result, seeds=(0,)):
 
 
 def default_search(rates):
-    grids = Grids(
-        tune="grid", rates_of={"": rates}, extend=8, version=3, untunable={}, is_kept=False
-    )
-    return grids.searches({"": {}}, trials=1, seed=0, timed=False)[""]
+    grids = Grids(tune="grid", rates_of={"": rates}, extend=8, is_default=True, untunable={})
+    return grids.searches({"": {}}, trials=1, seed=0)[""]
 
 
 @pytest.mark.parametrize(
@@ -153,7 +151,7 @@ def test_the_grid_ends_with_two_rounds_of_midpoints(is_race):
     assert best_rate(search.trials) == 0.23
     assert [trial.seed for trial in search.trials if trial.rate == 0.23] == seeds
     assert is_race or (rounds[1:], len(search.trials)) == ([[0.17, 0.55], [0.13, 0.23]], 30)
-    assert len(search.trials) == search.fewest_trials(3) == (14 if is_race else 30)
+    assert len(search.trials) == search.planned_trials(3) == (14 if is_race else 30)
 
 
 @pytest.mark.parametrize(
@@ -162,29 +160,6 @@ def test_the_grid_ends_with_two_rounds_of_midpoints(is_race):
 def test_only_the_default_grid_has_three_tuning_seeds_for_more_final_seeds(search, count):
     result = tuned(regression(), seeds=range(4), budget=Budget(samples=16), **search)
     assert len({trial.seed for trial in result.entries[0].trials}) == count
-
-
-@pytest.mark.slow
-def test_a_directory_keeps_the_midpoints_of_its_version(tmp_path, capsys):
-    timed = {"target": "loss=0.5", "tune_for": "time", "evaluate_every": 16}
-    (entry,) = tuned(regression(), directory=tmp_path, **timed).entries
-    assert len(tried(entry)) == len(half_decades(entry)) + 4
-    assert "elsewhere" not in capsys.readouterr().err
-    manifest = tmp_path / "comparison.yaml"
-    manifest.write_text(manifest.read_text().replace("default_rates: 3", "default_rates: 2"))
-    (entry,) = tuned(regression(), directory=tmp_path, rates=HALF_DECADES, **timed).entries
-    assert f'elsewhere, pass tuned="{tmp_path}"' in capsys.readouterr().err
-    on_grid = best_rate(trial for trial in entry.trials if trial.rate in WIDE)
-    below, above = sorted(set(tried(entry)) - set(WIDE))
-    k = WIDE.index(on_grid)
-    expected = [(WIDE[k - 1] * on_grid) ** 0.5, (on_grid * WIDE[k + 1]) ** 0.5]
-    assert [below, above] == pytest.approx(expected, rel=0.03)
-    assert entry.rate == best_rate(entry.trials)
-    assert tried(tuned(regression(), rates=WIDE[10:13], **timed).entries[0]) == WIDE[10:13]
-    # A directory of offbeat 0.9.0 finishes without them.
-    manifest.write_text(manifest.read_text().replace("default_rates: 2", "default_rates: true"))
-    (earlier,) = tuned(regression(), directory=tmp_path, **timed).entries
-    assert (earlier.rate, set(tried(earlier)) - set(WIDE)) == (on_grid, set())
 
 
 def test_the_grid_grows_downward_while_its_lowest_rate_raises_the_loss():
@@ -254,7 +229,9 @@ def test_extend_limits_the_growth_and_an_exception_prevents_it():
     counter = Counter(None, 0, "run", log=False)
     (entry,) = tuned(regression(100), extend=1, progress=counter).entries
     assert tried(entry) == [0.003, *HALF_DECADES]
-    assert counter.total == len(entry.trials), "the progress bar counts the added runs"
+    assert counter.total == len(entry.trials) + len(entry.runs), (
+        "the progress bar counts the added runs"
+    )
     assert tried(tuned(regression(loss=broken)).entries[0]) == list(HALF_DECADES)
 
 
@@ -274,20 +251,11 @@ def test_each_row_has_its_own_grid_and_finer_grids_grow_by_half_decades():
     assert (len(finer), finer[0], finer[-5:]) == (18, 1e-7, [3e-4, 1e-3, 0.0017, 0.0023, 3e-3])
 
 
-def test_a_directory_resumes_a_grown_grid_and_refuses_another(tmp_path):
+def test_a_directory_resumes_a_grown_grid(tmp_path):
     first = tuned(regression(100), directory=tmp_path)
     saved = {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*.json")}
     assert tuned(regression(100), directory=tmp_path).table() == first.table()
     assert saved == {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*.json")}
-    explicit = tuned(regression(100), directory=tmp_path, rates=iter(HALF_DECADES))
-    assert (tried(explicit.entries[0]), explicit.table()) == (
-        tried(first.entries[0]),
-        first.table(),
-    )
-    assert tuned(regression(100), directory=tmp_path).table() == first.table()
-    for change in ({"rates": HALF_DECADES[1:]}, {"optimizer": partial(SGD, lr=0.01)}):
-        with pytest.raises(ValueError, match="contains a different comparison"):
-            tuned(regression(100), directory=tmp_path, **change)
 
 
 def test_the_table_shows_a_failure_at_every_rate():

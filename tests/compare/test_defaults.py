@@ -1,11 +1,14 @@
 """A comparison tunes for what it ranks, on three seeds, unless its directory did otherwise."""
 
+from pathlib import Path
+
 import pytest
 import torch
 
 import offbeat
 from offbeat.cli.main import main
-from offbeat.compare.storage.directory import saved_manifest
+from offbeat.compare.storage.directory import remembered_by
+from offbeat.grid.manifest import read_document
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares, Objective
 
@@ -29,7 +32,7 @@ def compare(directory="out", **options):
         **options,
     )
     seeds = [run.description.seed for run in result.entries[0].runs]
-    return seeds, saved_manifest(directory)["tune_for"]
+    return seeds, read_document(Path(directory, "comparison.yaml"))["tune_for"]
 
 
 def test_a_target_selects_the_fastest_rate_instead_of_the_one_that_ends_best():
@@ -62,13 +65,12 @@ def test_a_directory_keeps_its_seeds_and_tuning_for_the_final_value():
 def test_a_directory_keeps_the_target_that_it_tuned_for():
     assert compare(target=TARGET, **SEARCH) == ([0, 1, 2], "time")
     assert compare(**SEARCH) == ([0, 1, 2], "time")
-    with pytest.raises(ValueError, match="pass the target to compare_runs"):
-        compare(target="loss=900", **SEARCH)
+    assert compare(target="loss", **SEARCH) == ([0, 1, 2], "final")
 
 
 def test_the_command_has_the_same_defaults():
     line = "compare SGD --problem LeastSquares --workers 1 --budget.samples 64 --jobs 1"
     line += f" --rates 0.01 --tuning_seeds 7 --target {TARGET} --out out"
     assert main(line.split()) == 0
-    saved = saved_manifest("out")
+    saved = remembered_by("out")
     assert (saved["seeds"], saved["tune_for"]) == ([0, 1, 2], "time")

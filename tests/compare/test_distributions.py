@@ -50,8 +50,8 @@ def test_distributions_are_sampled_saved_and_passed_on(trained):
     assert repr(again.entries[0].trials) == repr(entry.trials)
     assert not trained
     assert models(compare(tuned="out")) == models(first)
-    with pytest.raises(ValueError, match="different comparison: over was"):
-        compare(over=OVER | {DECAY: FloatDistribution(1e-5, 0.1)}, directory="out", **search)
+    linear = {"over": OVER | {DECAY: FloatDistribution(1e-5, 0.1)}, **search}
+    assert models(compare(directory="out", **linear)) == models(compare(**linear))
 
 
 @pytest.mark.parametrize("values", [loguniform(1e-5, 0.1), 0.1, np.float64(0.1), "0.1", {0, 0.1}])

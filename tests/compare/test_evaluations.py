@@ -1,6 +1,5 @@
 """What the runs of a comparison or sweep evaluate, and how often."""
 
-import re
 from functools import partial
 
 import pytest
@@ -8,12 +7,12 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from offbeat import Budget, Cluster, compare_methods, run_sweep
+from offbeat import Budget, Cluster, compare_methods
 from offbeat.compare.tuning.tasks import TuningRun
 from offbeat.methods import SGD
 from offbeat.problems import Split, Supervised
-from offbeat.runs.run import load_run
 from offbeat.simulator import evaluation_schedule
+from offbeat.util.notices import say_once
 
 X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
 TRAIN, TEST = (Split(part, part[:, :3].argmax(1)) for part in X.split(40))
@@ -30,9 +29,8 @@ SETTINGS = {"cluster": Cluster(workers=1, backward=0), "budget": Budget(samples=
 
 @pytest.fixture(autouse=True)
 def costly(monkeypatch):
-    for name in ("LIMITS", "FREQUENT_LIMITS"):
-        limits = getattr(evaluation_schedule, name)._replace(small_work=0)
-        monkeypatch.setattr(evaluation_schedule, name, limits)
+    limits = evaluation_schedule.LIMITS._replace(small_work=0)
+    monkeypatch.setattr(evaluation_schedule, "LIMITS", limits)
 
 
 def compare(seeds=(0,), **settings):
@@ -45,17 +43,14 @@ def points(comparison):
     return [len(run.metrics) for run in comparison.entries[0].runs]
 
 
-def make_earlier(manifest):
-    manifest.write_text(re.sub(r"(?m)^format: \d+", "format: 1", manifest.read_text()))
-
-
 @pytest.mark.parametrize("timing", [{"target": 0.5}, {"seconds": 0.3}])
 def test_final_runs_keep_every_evaluation_only_to_compare_times(tmp_path, capsys, timing):
+    say_once.cache_clear()
     assert points(compare(directory=tmp_path)) == [6]
     assert points(compare(directory=tmp_path, **timing)) == [31]
     assert "comparing times needs more evaluations" in capsys.readouterr().err
     assert points(compare(directory=tmp_path, target=0.6)) == [31]
-    assert "replacing" not in capsys.readouterr().err
+    assert "to train" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -76,20 +71,3 @@ def test_a_trial_computes_only_what_selects_its_rate(monkeypatch, target, record
     assert [name for name in ("train_loss", "learning_rate") if rows[-1].get(name) > 0] == recorded
     assert final.train_loss > 0
     assert final["learning_rate"] > 0
-
-
-def test_an_earlier_comparison_keeps_every_evaluation(tmp_path):
-    compare(directory=tmp_path)
-    make_earlier(tmp_path / "comparison.yaml")
-    assert points(compare([0, 1], directory=tmp_path))[1:] == [31]
-    assert points(compare([0, 1, 2], directory=tmp_path))[1:] == [31, 31]
-
-
-@pytest.mark.parametrize(("is_earlier", "expected"), [(False, 6), (True, 18)])
-def test_a_sweep_keeps_its_schedule(tmp_path, is_earlier, expected):
-    for seeds in ([0], [0, 1], [0, 1, 2]):
-        run_sweep(SGD(), PROBLEM, over={"seed": seeds}, directory=tmp_path, **SETTINGS)
-        if is_earlier and seeds == [0]:
-            make_earlier(tmp_path / "sweep.yaml")
-    cells = sorted(tmp_path.glob("cells/*seed*"))
-    assert [len(load_run(cell).metrics) for cell in cells] == [6, expected, expected]

@@ -8,12 +8,10 @@ import pytest
 import offbeat
 from offbeat.cli import main
 from offbeat.compare import HALF_DECADES, Trial, best_rate
-from offbeat.compare.storage.directory import saved_manifest
-from offbeat.compare.tuning.margin_race import as_margin_race
+from offbeat.compare.storage.directory import remembered_by
 from offbeat.compare.tuning.race import as_race
 from offbeat.compare.tuning.search import HalfDecadeSearch, RateSearch
 from offbeat.methods import SGD
-from offbeat.migrations.grids import MARGIN_RACE_KEY, upgrade_manifest
 from offbeat.problems import LeastSquares
 from offbeat.util import progress
 
@@ -88,7 +86,7 @@ def test_the_progress_bar_ends_at_its_total(rates, runs):
 )
 def test_the_default_search_follows_the_arguments(options, tune, tune_for, rates, tmp_path):
     assert compare(directory=tmp_path, extend=0, tuning_seeds=[7], **options).rates == rates
-    saved = saved_manifest(tmp_path)
+    saved = remembered_by(tmp_path)
     assert (saved["tune"], saved["tune_for"]) == (tune, tune_for)
 
 
@@ -96,48 +94,34 @@ def test_the_default_search_follows_the_arguments(options, tune, tune_for, rates
 def test_a_directory_keeps_its_search(search, tmp_path):
     first = compare(directory=tmp_path, tuning_seeds=[7, 8], **search)
     runs = saved_runs(tmp_path)
-    for rates in (search.get("rates"), first.rates):
-        assert trials(compare(directory=tmp_path, rates=rates)) == trials(first)
+    assert trials(compare(directory=tmp_path, rates=search.get("rates"))) == trials(first)
     assert saved_runs(tmp_path) == runs
 
 
-def test_a_saved_race_continues_as_a_grid_on_rates_that_include_its_selection(tmp_path):
+def test_a_saved_race_continues_as_a_grid_on_other_rates(tmp_path):
     rates = [1e-4, compare(directory=tmp_path, tuning_seeds=[7, 8]).entries[0].rate]
-    with pytest.raises(ValueError, match="pass rates that include"):
-        compare(directory=tmp_path, rates=[1e-4])
-    with pytest.raises(ValueError, match="tune was race"):
-        compare(directory=tmp_path, tune="grid")
     expected = [(rate, seed) for rate in rates for seed in (7, 8)]
     assert trials(compare(directory=tmp_path, rates=rates)) == expected
-    assert saved_manifest(tmp_path)["tune"] == "grid"
+    assert remembered_by(tmp_path)["tune"] == "grid"
 
 
-def test_an_unfinished_race_of_an_earlier_release_keeps_its_rule(tmp_path):
-    compare(directory=tmp_path, tune="grid", tuning_seeds=[7, 8])
-    earlier = {"format": 1, "tune": "race"}
-    upgrade_manifest(earlier, "comparison.yaml")
-    assert earlier[MARGIN_RACE_KEY]
-    path = tmp_path / "comparison.yaml"
-    path.write_text(path.read_text().replace("tune: grid", f"tune: race\n{MARGIN_RACE_KEY}: true"))
-    for table in ("comparison.csv", "grid.csv"):
-        (tmp_path / table).unlink()
-    finished = compare(directory=tmp_path)
-    # Today's race starts with three of these rates.
-    assert {rate for rate, _ in trials(finished)} >= set(HALF_DECADES)
-    runs = saved_runs(tmp_path)
-    assert trials(compare(directory=tmp_path)) == trials(finished)
-    assert saved_runs(tmp_path) == runs
-
-
-def test_the_earlier_rule_gives_further_seeds_to_all_rates_near_the_leader():
-    losses = {0.01: 1.1, 0.1: 1.5, 1.0: 1.0}
-    race = as_margin_race(RateSearch(label="", space={"rate": list(losses)}), 3, "loss")
-    for proposed in race.rounds():
-        for values in proposed:
-            (seed,) = race.next_seeds(values, range(3))
-            rate = values["rate"]
-            race.trials.append(Trial(label="", rate=rate, seed=seed, loss=losses[rate]))
-    assert Counter(trial.rate for trial in race.trials) == {0.01: 3, 0.1: 1, 1.0: 3}
+@pytest.mark.parametrize(
+    ("first", "later", "tune"),
+    [
+        ({"tune": "none"}, {}, "none"),
+        ({"tune": "none"}, {"rates": [0.1]}, "grid"),
+        ({"tune": "none"}, {"tuning_seeds": [7]}, "race"),
+        ({"tune": "optuna", "trials": 2}, {"trials": 2}, "optuna"),
+        ({"tune": "walk"}, {"over": {"optimizer.momentum": [0.5]}}, "race"),
+    ],
+)
+def test_a_directory_keeps_its_search_unless_a_call_implies_another(
+    first, later, tune, tmp_path, capsys
+):
+    compare(directory=tmp_path, **first)
+    compare(directory=tmp_path, **later)
+    assert remembered_by(tmp_path)["tune"] == tune
+    assert (f"elsewhere, set tune to {tune}" in capsys.readouterr().err) == (tune == first["tune"])
 
 
 def test_a_race_cannot_stop_trials_early():

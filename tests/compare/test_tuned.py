@@ -109,11 +109,6 @@ def test_a_new_directory_reads_resumes_and_grows_without_the_earlier_one(first, 
     lines = offbeat.effect("new", "method").to_dataframe()
     assert list(lines.columns[:2]) == ["cluster.bandwidth", "method"]
     assert lines.estimate.notna().sum() == 2
-    with pytest.raises(ValueError, match='started with tuned; pass tuned="new"'):
-        compare(**new)
-    other = compare(rates=[0.02], over=OVER, tuning_seeds=[7])
-    with pytest.raises(ValueError, match=r"lr was 0.0123457 and is now 0.02 in the row"):
-        compare(**new, tuned=other)
 
 
 def test_rows_can_stop_at_a_loss_which_the_default_target_does_not_rank():
@@ -153,42 +148,18 @@ def test_a_call_that_cannot_take_the_values_is_refused(first, changes, message, 
 
 
 def test_a_row_needs_exactly_one_match_with_a_selection(first):
-    result, directory = first
+    result, _ = first
     with pytest.raises(ValueError, match="no row of tuned has a selection"):
         compare(tuned=compare(tune="none"))
     with pytest.raises(ValueError, match="2 rows of tuned match LocalSGD, delay 0"):
         compare(tuned=replace(result, entries=2 * result.entries))
-    with pytest.raises(ValueError, match="started without tuned; choose another directory"):
-        compare(tuned=directory, directory=directory)
 
 
-def test_refusals_name_tuned(first):
-    same = {"rates": [0.0123456789], "over": OVER, "directory": first[1]}
-    for changes in (
-        {"budget": Budget(samples=64)},
-        {"budget": Budget(samples=64, train_loss=0.1)},
-        {"budget": Budget(samples=64), "evaluate_every": 64},
-        {"cluster": Cluster(workers=2, bandwidth=1e6, latency=0.01)},
-        {"rates": {"LocalSGD": 0.1}},
-    ):
+def test_refusals_name_tuned():
+    same = {"rates": [0.0123456789], "over": OVER}
+    for changes in ({"budget": Budget(samples=64, train_loss=0.1)}, {"rates": {"LocalSGD": 0.1}}):
         with pytest.raises(ValueError, match="tuned="):
             compare(**same | changes)
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"optimizer": torch.optim.Adam},
-        {"optimizer": partial(torch.optim.SGD, lr=0.1, momentum=0.9)},
-        {"cluster": Cluster(workers=4)},
-        {"clip_norm": 1.0},
-        {"problem": LeastSquares(dimension=2, batch_size=8)},
-    ],
-)
-@pytest.mark.parametrize("budget", [Budget(samples=32), Budget(samples=64)])
-def test_a_refusal_omits_tuned_if_the_best_learning_rate_may_differ(first, changes, budget):
-    with pytest.raises(ValueError, match=r" was .*; choose another directory$"):
-        compare(rates=[0.0123456789], over=OVER, directory=first[1], budget=budget, **changes)
 
 
 def test_a_refusal_names_tuned_after_an_edit_of_the_code_but_not_of_the_data():

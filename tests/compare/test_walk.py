@@ -3,6 +3,7 @@
 import math
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from torch.utils.data import TensorDataset
 import offbeat
 from offbeat import Budget
 from offbeat.compare import Trial
-from offbeat.compare.storage.directory import saved_manifest
+from offbeat.compare.storage.directory import remembered_by
 from offbeat.compare.tuning import walk
 from offbeat.compare.tuning.walk import Walk
 from offbeat.grid import tasks
@@ -142,9 +143,9 @@ def test_a_directory_keeps_its_search(trained, request):
     request.getfixturevalue("all_are_long")
     compare(directory="race")
     assert not trained
-    assert [saved_manifest(name)["tune"] for name in ("race", "walk")] == ["race", "walk"]
+    assert [remembered_by(name)["tune"] for name in ("race", "walk")] == ["race", "walk"]
     compare(directory="walk", rates=[1e-4, first.entries[0].rate], extend=0)
-    assert saved_manifest("walk")["tune"] == "grid"
+    assert remembered_by("walk")["tune"] == "grid"
 
 
 @pytest.mark.parametrize(
@@ -223,8 +224,8 @@ def test_a_diverged_final_run_lowers_the_rate_of_all_seeds(interrupted_at, diver
         )
         assert f"diverged at learning rate {first.rate:g}, {second:g}," in each.table().note
         assert "unfinished" not in str(each)
-    (kept,) = offbeat.compare_runs(f"out/abandoned/SGD,lr={first.rate}").entries
-    assert (kept.rate, len(kept.runs)) == (first.rate, 2)
+    kept = [offbeat.load_run(path.parent) for path in Path("out").glob("displaced/*/run.json")]
+    assert sorted(run.description.learning_rate for run in kept) == [second] * 2 + [first.rate] * 2
 
 
 def test_an_added_seed_can_lower_the_rate_until_none_is_left(diverge):

@@ -59,8 +59,8 @@ def test_a_directory_continues_by_its_rule(train, rule, tmp_path):
     train(tmp_path, [0], evaluate_in_step=rule)
     added = train(tmp_path, [0, 1])[-1]
     assert consensus(added) == consensus(simulate(DPSGD(), 1, rule))
-    with pytest.raises(ValueError, match="evaluate_in_step was"):
-        train(tmp_path, [0, 1], evaluate_in_step=not rule)
+    other, _ = train(tmp_path, [0, 1], evaluate_in_step=not rule)
+    assert consensus(other) == consensus(simulate(DPSGD(), 0, not rule))
 
 
 @pytest.mark.parametrize(("method", "rows"), [(DPSGD(), 2), (AllReduceSGD(), 1), (AsyncSGD(), 1)])

@@ -168,7 +168,7 @@ def test_an_added_method_is_not_ranked_against_another_rule():
     mark_as_earlier()
     both = [AllReduceSGD(), AsyncSGD()]
     compare(both[1:])
-    assert compare(both).rows() == compare(both, "fresh").rows()
+    assert repr(compare(both).rows()) == repr(compare(both, "fresh").rows())
 
 
 def test_a_model_is_checked_with_its_tuned_batch_size():
@@ -206,7 +206,9 @@ def test_a_failed_run_trains_again_only_under_another_release(kind):
         assert written() == before
     mark_as_earlier()
     assert result(kind) == result(kind, "fresh")
-    assert kind == "comparison" or [*Path("out").rglob("earlier/1/run.json")]
+    assert kind == "comparison" or [
+        *Path("out").glob("earlier/1/run.json" if kind == "run" else "displaced/*/cell.json")
+    ]
 
 
 def test_a_model_that_cannot_be_evaluated_is_refused_and_nothing_moves():

@@ -49,8 +49,7 @@ def test_a_run_saves_the_overlap_that_it_used(tmp_path):
 def test_an_overlap_that_is_not_the_default_is_not_taken_for_it(tmp_path):
     cluster = Cluster(workers=2, all_reduce="gloo")
     sweep(tmp_path, {"seed": [0]}, replace(cluster, backward=2 / 3, bucket_size="auto"))
-    with pytest.raises(ValueError, match=r"cluster\.b"):
-        sweep(tmp_path, {"seed": [0]}, cluster)
+    assert sweep(tmp_path, {"seed": [0]}, cluster)[0].seconds == simulate(cluster).seconds
 
 
 def test_a_sweep_continues_and_is_read_if_only_some_of_its_runs_overlap(tmp_path):
@@ -65,22 +64,6 @@ def test_an_earlier_run_is_repeated_without_overlap(tmp_path):
     assert simulate(directory=tmp_path, resume=True).seconds == run.seconds > simulate().seconds
     as_before_overlap(tmp_path)
     assert offbeat.simulate(load_experiment(tmp_path / "experiment.yaml")).seconds == run.seconds
-
-
-def test_an_earlier_sweep_grows_without_overlap(tmp_path):
-    sweep(tmp_path, {"seed": [0]}, WITHOUT)
-    as_before_overlap(tmp_path)
-    for seed in (1, 2):  # The first call writes today's format.
-        rows = sweep(tmp_path, {"seed": list(range(seed + 1))})
-        assert rows.runs[seed].seconds == simulate(WITHOUT, seed=seed).seconds
-
-
-def test_an_earlier_comparison_grows_without_overlap(tmp_path):
-    options = {"tune": "none", "directory": tmp_path, **SHORT}
-    offbeat.compare_methods([AllReduceSGD()], cluster=WITHOUT, seeds=[0], **options)
-    as_before_overlap(tmp_path)
-    grown = offbeat.compare_methods([AllReduceSGD()], cluster=LARGE, seeds=[0, 1], **options)
-    assert grown.entries[0].runs[1].seconds == simulate(WITHOUT, seed=1).seconds
 
 
 @pytest.mark.parametrize(("own", "used"), [({}, 0), ({"backward": 0.5}, 0.5)])

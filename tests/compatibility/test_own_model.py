@@ -1,18 +1,14 @@
 """What 0.5.0 stored for a user's `TensorDataset` and `forward`, before both had fast paths."""
 
 import json
-import shutil
 import sys
 import tarfile
 from pathlib import Path
 
-import pandas as pd
 import pytest
 import torch
-import yaml
 
 import offbeat
-from offbeat.runs.files import versions
 from offbeat.simulator.checkpoints import Checkpointing
 from offbeat.simulator.simulation import Simulation
 from tests.support.releases import FOLDER
@@ -31,23 +27,11 @@ def stored(tmp_path, monkeypatch):
     sys.modules.pop("own_model", None)
 
 
-def test_a_sweep_keeps_its_checksums_and_trains_its_missing_cells_on_the_same_samples():
-    lost = {cell: model_of(cell) for cell in sorted(Path("sweep/cells").iterdir())[1:]}
-    for path in Path("sweep").rglob("*.yaml"):  # A sweep resumes only where it was started.
-        path.write_text(path.read_text().replace("/project", str(Path.cwd())))
-    manifest = Path("sweep/sweep.yaml")
-    text = manifest.read_text()
-    for library, version in yaml.safe_load(text)["versions"].items():
-        text = text.replace(f"{library}: {version}\n", f"{library}: {versions()[library]}\n")
-    manifest.write_text(text)
-    old = pd.read_csv("sweep/sweep.csv")
-    for cell in lost:
-        shutil.rmtree(cell)
-    command(json.loads(Path("commands.json").read_text())["sweep"] + " --out sweep")
-    for cell, model in lost.items():
-        assert_close(model_of(cell), model)
-    metrics = ["loss", "accuracy", "train_loss", "seconds"]
-    pd.testing.assert_frame_equal(pd.read_csv("sweep/sweep.csv")[metrics], old[metrics], rtol=1e-4)
+def test_the_cells_of_a_sweep_train_again_on_the_same_samples():
+    line = json.loads(Path("commands.json").read_text())["sweep"]
+    command(f"{line} --data_version 1 --budget.counts begun --out again")
+    for cell in Path("sweep/cells").iterdir():
+        assert_close(model_of(f"again/cells/{cell.name}"), model_of(cell))
 
 
 def test_a_recording_replays_without_the_fusion_that_it_did_not_have():

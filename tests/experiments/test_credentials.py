@@ -17,6 +17,7 @@ from torch.utils.data import TensorDataset
 import offbeat
 from offbeat.cli.main import main
 from offbeat.experiments.identity.digest import COVERS_CREDENTIALS, Digester
+from offbeat.experiments.identity.input_record import check_inputs, record_inputs
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Supervised
 from offbeat.textio import yaml12
@@ -245,51 +246,17 @@ def test_an_earlier_run_opens_without_showing_its_token():
     assert main(["report", "shared earlier", "--out", "report.html"]) == 0
 
 
-def test_an_earlier_sweep_is_checked_by_its_own_checksums():
-    @dataclass(frozen=True)
-    class Factory:
-        token: str
-        bias: bool = True
-
-        def __call__(self):
-            return nn.Linear(4, 4, bias=self.bias)
-
-    def train(data):
-        options = {"loss_function": nn.functional.cross_entropy, "batch_size": 8}
-        problem = Supervised(model_factory=Factory(TOKEN), train=data, test=DATA, **options)
-        offbeat.run_sweep(AsyncSGD(), problem, {"seed": [0]}, "shared earlier", **SMALL)
-
-    with set_context_var(COVERS_CREDENTIALS):
-        train(DATA)
-    manifest = Path("shared earlier/sweep.yaml")
-    saved = yaml12.load(manifest.read_text())
-    del saved["inputs"]["covers_credentials"]
-    manifest.write_text(yaml12.dump(saved))
-    for path in (manifest, *manifest.parent.rglob("experiment.yaml")):
-        put_token_into(path)
-    files = written_files("shared earlier")
-    train(DATA)
-    assert written_files("shared earlier") == files
-    with pytest.raises(ValueError, match="contains a sweep from before"):
-        train(TensorDataset(X + 1, X.argmax(1)))
-
-
-def test_a_sweep_that_saved_a_usual_name_continues_and_stops_showing_it():
-    args = SimpleNamespace(wandb_api_key=TOKEN, hf_token=TOKEN, HUB_TOKEN=TOKEN)
-    factory = partial(from_pretrained, "net", TOKEN, args=args, db_password=TOKEN)
-    problem = replace(problem_of(), model_factory=factory)
-    with set_context_var(EXACT_NAMES), set_context_var(HIDES_ARGUMENTS, False):
-        offbeat.run_sweep(AsyncSGD(), problem, {"seed": [0]}, "shared earlier", **SMALL)
-    manifest = Path("shared earlier/sweep.yaml")
-    saved = yaml12.load(manifest.read_text())
-    del saved["inputs"]["exact_names"], saved["inputs"]["hides_arguments"]
-    manifest.write_text(yaml12.dump(saved))
-    assert TOKEN in manifest.read_text()
-    files = written_files("shared earlier")
-    rows = offbeat.run_sweep(AsyncSGD(), problem, {"seed": [0, 1]}, "shared earlier", **SMALL)
-    assert files.items() < written_files("shared earlier").items()
-    assert TOKEN not in manifest.read_text()
-    print(offbeat.compare_runs(rows))
+@pytest.mark.parametrize(
+    ("rule", "field"), [(COVERS_CREDENTIALS, "covers_credentials"), (EXACT_NAMES, "exact_names")]
+)
+def test_an_earlier_record_is_checked_by_its_own_checksums(rule, field):
+    experiment = offbeat.simulate(AsyncSGD(), problem_of(), **SMALL).experiment
+    with set_context_var(rule):
+        saved = record_inputs([experiment])
+    del saved[field]
+    assert check_inputs(saved, [experiment])[1] is None
+    problem = replace(experiment.problem, train=TensorDataset(X + 1, X.argmax(1)))
+    assert check_inputs(saved, [replace(experiment, problem=problem)])[1]
 
 
 def test_a_sweep_that_saved_arguments_continues_and_a_new_key_among_them_is_no_edit():

@@ -120,15 +120,6 @@ def test_a_finished_run_is_loaded_and_continued(ambiguous, as_earlier_release, t
 
 
 @pytest.mark.parametrize("grid", [sweep, compare])
-def test_a_saved_grid_grows(grid, ambiguous, as_earlier_release, tmp_path):
-    settings = ambiguous[0] | {"directory": tmp_path / "grid"}
-    as_earlier_release(grid, [0], **settings)
-    runs = grid([0, 1], **settings).runs
-    runs = next(iter(runs.values())) if isinstance(runs, dict) else runs
-    assert [run.error for run in runs] == [None, None]
-
-
-@pytest.mark.parametrize("grid", [sweep, compare])
 def test_repeating_a_refused_grid_does_not_exempt_it(grid, ambiguous, tmp_path, capsys):
     settings, message = ambiguous
     for _ in range(2):

@@ -1,7 +1,7 @@
 """Labels of any length become folder names."""
 
 import offbeat
-from offbeat.grid.cell_names import cell_name, final_seeds
+from offbeat.grid.cell_names import cell_name
 from offbeat.methods import SGD
 from offbeat.testing import small_experiment
 from offbeat.util.labels import file_name
@@ -22,7 +22,5 @@ def test_a_comparison_with_long_labels_grows_and_is_read_back(tmp_path):
     for seeds in ([0], [0, 1]):
         options = {"rates": [0.01, 0.1], "extend": 0, "seeds": seeds, "directory": tmp_path}
         offbeat.compare_methods(methods, experiment, **options)
-    assert len(list(tmp_path.glob("*/run.json"))) == 6
-    assert [final_seeds(tmp_path, label) for label in labels] == [{0, 1}] * 3
     saved = offbeat.compare_runs(tmp_path).runs
     assert {label: len(runs) for label, runs in saved.items()} == dict.fromkeys(labels, 2)

@@ -127,7 +127,7 @@ class Nothing(Task):
 def test_larger_runs_later_in_a_grid_get_a_smaller_pool(pools, monkeypatch):
     counts = iter([8, 3, 3])
     monkeypatch.setattr(job_memory.JobMemory, "jobs_that_fit", lambda *_: next(counts))
-    with executor.Executor(executor.Execution(jobs=-1), None, print) as grid:
+    with executor.Executor(executor.Execution(jobs=-1), executor.Store(None), print) as grid:
         for name in "abc":
             list(grid.run([Nothing(name=name, folder=None, experiment=None)]))
     assert pools == [8, 3]

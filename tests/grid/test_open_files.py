@@ -81,16 +81,15 @@ def test_a_new_selection_keeps_both_runs_and_the_users_files(opened):
     (folders[0] / "notes.txt").write_text("mine")
     before = contents(folders[0])
     opened.hold(folders[0] / "metrics.csv")
-    with pytest.raises(OSError, match=r"metrics\.csv is open") as caught:
+    with pytest.raises(OSError, match="is open in another program"):
         compare(1)
     assert contents(folders[0]) == before
 
     opened.close()
     compare(1)
     assert run_directories(Path("out")) == folders
-    assert contents(folders[0])["notes.txt"] == b"mine"
     assert contents(folders[0])["metrics.csv"] != before["metrics.csv"]
-    assert torch.equal(kept_run(caught).vector, offbeat.load_run(folders[0]).vector)
+    assert contents(f"out/displaced/{folders[0].name}-1") == before
 
 
 def test_a_cell_that_cannot_be_moved_is_kept_and_its_replicas_are_saved(opened):
@@ -107,4 +106,4 @@ def test_a_cell_that_cannot_be_moved_is_kept_and_its_replicas_are_saved(opened):
     sweep()
     assert len(run_directories(Path("out"))) == 2
     saved = offbeat.load_run("out/cells/optimizer.lr=0.03")
-    assert torch.equal(kept_run(caught).vector, saved.vector)
+    torch.testing.assert_close(kept_run(caught).vector, saved.vector)

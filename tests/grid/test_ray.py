@@ -51,7 +51,7 @@ def test_an_unreachable_cluster_gives_a_single_error_and_keeps_finished_cells(tm
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         for line in (sweep, f"compare SGD {SMALL} --out {tmp_path}/other".split()):
             assert main([*line, "--backend", "ray", "--ray-address", address]) == 1
-            (error,) = capsys.readouterr().err.splitlines()
+            _cost, error = capsys.readouterr().err.splitlines()
             assert f"cannot reach the Ray cluster at {address}: Connection refused" in error
     assert (tmp_path / "cells/seed=0/cell.json").is_file()
     assert not (tmp_path / "other").exists()
@@ -73,7 +73,7 @@ def test_an_unreachable_cluster_gives_a_single_error_and_keeps_finished_cells(tm
 def test_invalid_backend_options_are_rejected(options, message, tmp_path, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     assert main(f"{SWEEP} {options} --out {tmp_path}".split()) != 0
-    (error,) = capsys.readouterr().err.splitlines()
+    (error,) = (line for line in capsys.readouterr().err.splitlines() if "to train" not in line)
     assert message in error
 
 

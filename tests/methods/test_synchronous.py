@@ -68,18 +68,3 @@ def test_a_declared_local_sgd_ends_like_the_built_in_one():
 def test_built_in_methods_declare_it():
     for kind in METHODS.values():
         require_synchronous_set(kind())
-
-
-def test_saved_work_continues_but_takes_no_new_undeclared_row(tmp_path, monkeypatch):
-    with monkeypatch.context() as earlier_release:
-        for module in ("compare.methods", "experiments.experiment"):
-            earlier_release.setattr(f"offbeat.{module}.require_synchronous_set", lambda _: None)
-        compare([Local()], tmp_path / "comparison")
-        sweep(Local(), tmp_path / "sweep")
-    assert len(sweep(Local(), tmp_path / "sweep")) == 1
-    grown = offbeat.compare_methods(
-        [Local()], tune="none", seeds=[0, 1], directory=tmp_path / "comparison", **SETTINGS
-    )
-    assert [run.error for run in grown.entries[0].runs] == [None, None]
-    with pytest.raises(ValueError, match=f"Server {REFUSAL}"):
-        compare([Local(), Server()], tmp_path / "comparison")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import offbeat
 from offbeat.experiments.config import load_experiment
+from offbeat.grid.key import Key, read_key
 from offbeat.grid.manifest import read_document
 from offbeat.methods import SGD
 from offbeat.migrations.configs import CONFIG
@@ -43,6 +44,8 @@ def test_a_new_step_of_configs_reaches_every_saved_experiment(tmp_path, monkeypa
     offbeat.compare_methods(
         [SGD()], LeastSquares(), tune="none", directory="out", seeds=[0], **SMALL
     )
+    key = read_key(Path("out/SGD"))
+    assert Key("final", key["settings"], key["inputs"]).digest == key["digest"]
     Path("own.yaml").write_text("method: SGD")
     paused = unpack("0.19.0", tmp_path / "stored") / "paused-async"
 
@@ -51,7 +54,9 @@ def test_a_new_step_of_configs_reaches_every_saved_experiment(tmp_path, monkeypa
     monkeypatch.setitem(vars(CONFIG), "version", max(steps))
 
     manifest = read_document(Path("out/comparison.yaml"))
-    assert manifest["experiment"]["delay"] == manifest["rows"][0]["experiment"]["delay"] == 3
+    assert manifest["experiment"]["delay"] == 3
+    upgraded = Key("final", key["settings"] | {"delay": 3}, key["inputs"])
+    assert read_key(Path("out/SGD"))["digest"] == upgraded.digest != key["digest"]
     assert offbeat.load_run("out/SGD").experiment.delay == 3
     assert latest_checkpoint(paused, simulated=True)[0].experiment["delay"] == 3
     assert load_experiment("own.yaml").delay == 0

@@ -10,7 +10,7 @@ import offbeat
 from offbeat.cli import main
 from offbeat.methods import SGD
 from offbeat.migrations.text import earlier_encoding
-from offbeat.problems import CSV, CharacterText, DataError
+from offbeat.problems import CSV
 
 TABLE = "city,color\n" + "Köln,grün\nNîmes,weiß\n" * 60
 SETTINGS = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=64)}
@@ -25,10 +25,6 @@ def files(tmp_path, monkeypatch):
 
 def table(file="cp1252.csv", **options):
     return CSV(path=file, layers=0, **options)
-
-
-def text(file="cp1252.csv", **options):
-    return CharacterText(text=file, network="gru", length=4, width=4, layers=1, **options)
 
 
 def forget_encoding(folder):
@@ -77,28 +73,6 @@ def test_a_checkpoint_passes_on_its_encoding():
             SGD(), table(encoding="cp1252"), checkpoint=100, progress=interrupt, **settings
         )
     assert offbeat.simulate(SGD(), table(), resume=True, **settings).metrics[-1].samples == 64
-
-
-@pytest.mark.parametrize(("make", "encoding"), [(table, None), (table, "latin-1"), (text, None)])
-def test_an_earlier_grid_continues_with_or_without_an_encoding(make, encoding):
-    def train(problem, seeds):
-        offbeat.run_sweep(SGD(), problem, {"seed": seeds}, "grids/sweep", **SETTINGS)
-        offbeat.compare_methods(
-            [SGD()], problem, tune="none", seeds=seeds, directory="grids/comparison", **SETTINGS
-        )
-
-    train(make(encoding="cp1252"), [0])
-    forget_encoding("grids")
-    train(make(encoding=encoding), [0, 1])
-    configs = [path.read_bytes() for path in Path("grids").rglob("experiment.yaml")]
-    assert sum(b"#ncoding" in config for config in configs) == 2  # Seed 0 did not train again.
-    for name in ("sweep", "comparison"):
-        (entry,) = offbeat.compare_runs(f"grids/{name}").entries
-        assert [run.experiment.problem.encoding for run in entry.runs] == ["cp1252"] * 2
-    with pytest.raises(ValueError, match=r"problem\.encoding"):
-        train(make(encoding="cp1251"), [0, 1])
-    with pytest.raises(DataError, match="not UTF-8 text"):
-        make().data()
 
 
 def test_an_earlier_run_of_a_function_gives_its_model():

@@ -73,10 +73,6 @@ def repeated(outputs, targets):
     return F.cross_entropy(outputs.flatten(0, 1), targets.repeat(8192))
 
 
-def widens_itself(outputs, targets):
-    return F.cross_entropy(outputs.float(), targets)
-
-
 def settings_of(kind, loss=F.cross_entropy, epochs=1, **options):
     data = Split(X, Y)
     parts = {"train": data, "test": data, "batch_size": 8} | options
@@ -149,16 +145,3 @@ def test_an_earlier_checkpoint_resumes_although_its_first_steps_overflowed(tmp_p
     run = offbeat.simulate(**settings_of(Half, repeated, epochs=2), **saving)
     assert "continuing to the larger budget" in capsys.readouterr().err
     assert run.metrics[-1].loss < run.metrics[0].loss
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("loss", [F.cross_entropy, widens_itself])
-def test_an_earlier_sweep_trains_again_if_its_loss_had_16_bits(loss, tmp_path, capsys):
-    def sweep():
-        offbeat.run_sweep(over={"seed": [0]}, directory=tmp_path, **settings_of(Mixed, loss))
-        return "was trained on a loss in 16 bits" in capsys.readouterr().err
-
-    with release_0_21():
-        sweep()
-    assert sweep() == (loss is F.cross_entropy)
-    assert not sweep()

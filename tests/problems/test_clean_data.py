@@ -12,8 +12,8 @@ from torch.utils.data import Subset
 import offbeat
 from offbeat.experiments.saved import experiment_for_model
 from offbeat.methods import AllReduceSGD
-from offbeat.migrations import configs, grids
-from offbeat.problems import IID, CharacterText, Dirichlet, Supervised, partition, supervised, text
+from offbeat.migrations import configs
+from offbeat.problems import CharacterText, Dirichlet, Supervised, partition, supervised, text
 from offbeat.report.analysis.given_problem import with_problem
 from offbeat.simulator.building import build_experiment
 from offbeat.studies.runners.training import GivenProblem, SimulationRunner
@@ -84,8 +84,7 @@ def release_0_21():
         patch.setattr(partition, "balanced_parts", partition.parts_in_turn)
         patch.setattr(text, "_has_crlf", lambda *_: False)
         patch.setattr(CharacterText, "_source", property(lambda self: (*source(self)[:-1], True)))
-        for each in (configs.CONFIG, grids.GRID):
-            patch.setitem(vars(each), "version", 3)
+        patch.setitem(vars(configs.CONFIG), "version", 3)
         yield
 
 
@@ -212,36 +211,3 @@ def test_an_earlier_run_continues_with_its_data(kind, tmp_path):
     assert train(64, "old") == earlier
     assert train(64, "old") == earlier  # It is now saved in this release's form.
     assert train(64, "new") != earlier
-
-
-@pytest.mark.parametrize("kind", ["images", "text", "shards"])
-def test_new_rows_of_an_earlier_comparison_are_tuned_on_its_data(kind, tmp_path):
-    settings = changed_settings(kind, tmp_path)
-
-    def last_trials(names, folder):
-        methods = {name: AllReduceSGD() for name in names}
-        search = {"rates": [0.01, 0.1], "extend": 0, "seeds": [0], "directory": tmp_path / folder}
-        result = offbeat.compare_methods(methods, **search, **settings())
-        return [trial.loss for trial in result.entries[-1].trials]
-
-    with release_0_21():
-        earlier = last_trials("a", "old")
-    assert last_trials("ab", "old") == pytest.approx(earlier)
-    assert last_trials("abc", "old") == pytest.approx(earlier)  # The mark is saved.
-    new = last_trials("a", "new")
-    assert new != pytest.approx(earlier)
-    assert last_trials("ab", "new") == pytest.approx(new)
-
-
-def test_a_sweep_keeps_its_shards_although_its_first_cell_does_not_show_them(tmp_path):
-    def last_loss(seeds, folder):
-        over = {"seed": seeds, "partition": [IID(), BALANCED]}
-        problem = problem_of(images())
-        rows = offbeat.run_sweep(AllReduceSGD(), problem, over, tmp_path / folder, **SETTINGS)
-        return rows.runs[-1].metrics[-1].loss
-
-    with release_0_21():
-        last_loss([0], "old")
-        earlier = last_loss([0, 1], "whole")
-    assert last_loss([0, 1], "old") == pytest.approx(earlier)
-    assert last_loss([0, 1], "new") != pytest.approx(earlier)

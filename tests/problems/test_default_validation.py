@@ -14,8 +14,6 @@ import offbeat
 from offbeat.cli import main
 from offbeat.experiments.identity.digest import Digester
 from offbeat.methods import SGD, AllReduceSGD
-from offbeat.migrations import grids
-from offbeat.migrations.format import Format
 from offbeat.problems import Split, Supervised
 
 X = torch.eye(40)
@@ -170,16 +168,6 @@ def test_saved_work_with_a_holdout_keeps_it_in_later_calls():
     compare(problem_of(), directory="compare", data_version=1)
     result = compare(problem_of(), AllReduceSGD(), directory="compare")
     assert final_samples(result) == [36, 36]
-
-
-def test_a_saved_comparison_of_several_problems_keeps_their_holdout(monkeypatch):
-    problems = [replace(problem_of(), batch_size=size) for size in (2, 4)]
-    settings = {"varying": {"problem": problems}, "directory": "compare"}
-    with monkeypatch.context() as earlier:
-        earlier.setattr(Supervised, "_for_run", lambda self, **_: self._evenly_spaced)
-        earlier.setattr(grids, "GRID", Format(version=2))
-        compare(problem_of(), **settings)
-    assert final_samples(compare(problem_of(), AllReduceSGD(), **settings)) == [36] * 4
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Which samples a `Supervised` holds out, in new work and in saved work."""
 
-from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -10,11 +9,8 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 import offbeat
 from offbeat.experiments.saved import experiment_for_model
-from offbeat.methods import SGD, AllReduceSGD
-from offbeat.migrations import grids
-from offbeat.migrations.format import Format
-from offbeat.problems import Split, Supervised, supervised
-from offbeat.problems.holdout import hold_out_indices
+from offbeat.methods import SGD
+from offbeat.problems import Split, Supervised
 from offbeat.report.analysis.given_problem import with_problem
 from offbeat.simulator.building import build_experiment
 from offbeat.studies.runners.training import GivenProblem, SimulationRunner
@@ -111,50 +107,3 @@ def test_the_trials_of_a_study_keep_the_split_of_its_directory(saved, is_even):
     trial = SimulationRunner().build(settings | {"evaluate_on": "validation"})
     assert (held_out(trial.problem) == EVENLY_SPACED) == is_even
     assert SimulationRunner().build(settings).epoch_size == 200
-
-
-@contextmanager
-def release_0_20():
-    """Split and save as that release did."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Supervised, "_shuffles_holdout", False)
-        patch.setattr(supervised, "fair_hold_out", lambda *given: hold_out_indices(*given[:2]))
-        patch.setattr(grids, "GRID", Format(version=2))
-        yield
-    supervised._make_splits.cache_clear()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"validation": 0.2}])
-def test_new_rows_of_an_earlier_comparison_are_tuned_on_its_split(options, tmp_path):
-    def last_trials(names, directory):
-        methods = {name: AllReduceSGD() for name in names}
-        search = {"rates": [0.1, 1.0], "extend": 0, "seeds": [0], "directory": tmp_path / directory}
-        result = offbeat.compare_methods(methods, problem_of(**options), **search, **SETTINGS)
-        return [trial.loss for trial in result.entries[-1].trials]
-
-    supervised._make_splits.cache_clear()
-    with release_0_20():
-        earlier = last_trials("a", "old")
-    assert last_trials("ab", "old") == pytest.approx(earlier)
-    assert last_trials("abc", "old") == pytest.approx(earlier)  # The mark is saved.
-    new = last_trials("a", "new")
-    assert new != pytest.approx(earlier)
-    assert last_trials("ab", "new") == pytest.approx(new)
-
-
-@pytest.mark.slow
-def test_a_sweep_whose_cells_hold_out_or_not_keeps_both(tmp_path):
-    def held_by_cell(seeds, directory):
-        over = {"seed": seeds, "evaluate_on": ["test", "validation"]}
-        rows = offbeat.run_sweep(SGD(), problem_of(), over, tmp_path / directory, **SETTINGS)
-        return [run.experiment.problem.data().validation for run in rows.runs]
-
-    supervised._make_splits.cache_clear()
-    with release_0_20():
-        held_by_cell([0], "old")
-    held_by_cell([0], "new")
-    for directory in ("old", "new"):
-        splits = held_by_cell([0, 1], directory)
-        assert list(map(len, splits)) == [0, 20, 0, 20]
-        assert (rows_of(splits[-1]).tolist() == EVENLY_SPACED) == (directory == "old")

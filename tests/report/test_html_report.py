@@ -585,7 +585,7 @@ def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
     notes = printed[
         printed.index(
             "* at the edge of the grid: a better learning rate may lie outside it; raise --extend, "
-            "or widen --rates in another directory"
+            "or widen --rates"
         ) : -3
     ]
     assert main(["report", "out", "--out", "again.html"]) == 0

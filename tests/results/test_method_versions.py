@@ -154,12 +154,10 @@ def test_a_tuned_experiment_names_a_later_edit(define, capsys):
     assert "today's code, in which SCALE in Mine.step was changed" in capsys.readouterr().err
 
 
-def test_a_wider_over_is_refused_with_a_recipe_that_works():
+def test_searches_over_other_values_are_joined_as_versions():
     tune = partial(compare, rates=[0.03, 0.1], tuning_seeds=[7])
     tune([AllReduceSGD(), LocalSGD()], over={"method.local_steps": [4]}, directory="first")
     wider = {"over": {"method.local_steps": [1, 2]}}
-    with pytest.raises(ValueError, match=r'compare_runs\(\["first", NEW_DIRECTORY\]\)'):
-        tune([AllReduceSGD(), LocalSGD()], **wider, directory="first")
     tune([LocalSGD()], **wider, directory="second")
     frame = offbeat.effect(offbeat.compare_runs(["first", "second"]), "method").to_dataframe()
     assert [*frame["method"]] == ["AllReduceSGD", "LocalSGD, version 1", "LocalSGD, version 2"]

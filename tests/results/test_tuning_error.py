@@ -154,8 +154,8 @@ def test_the_advised_rates_refine_each_row_and_keep_its_neighbors():
     ("request_changes", "remedy"),
     [
         ({}, "Finer rates would help more than seeds: try rates=["),
-        ({"tune": "optuna"}, "More trials, in a new directory, would"),
-        ({"tune": "walk"}, "Setting tune to race, in a new directory, would"),
+        ({"tune": "optuna"}, "More trials would"),
+        ({"tune": "walk"}, "Setting tune to race would"),
     ],
 )
 def test_an_interval_that_tuning_leaves_undecided_names_the_remedy(

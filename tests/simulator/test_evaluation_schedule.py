@@ -78,15 +78,19 @@ def test_a_run_evaluates_at_most_as_many_samples_as_it_trains_on(costly, samples
 
 
 def test_a_checkpoint_of_an_earlier_format_keeps_its_schedule(costly, tmp_path, monkeypatch):
-    earlier = experiment(_evaluations="frequent")
+    def earlier():
+        simulation = Simulation(experiment())
+        simulation._evaluations.is_frequent = True
+        return simulation
+
     with monkeypatch.context() as patch:
         patch.setattr("offbeat.training.checkpoint.SIMULATOR", Format(version=7))
         patch.delitem(schema.FIELDS[Simulation], "evaluates_frequently")
         with pytest.raises(Saved):
-            Simulation(earlier).run(SavingOnce(tmp_path, 0.1).drive)
+            earlier().run(SavingOnce(tmp_path, 0.1).drive)
     run = Simulation(experiment()).run(Checkpointing.resuming(tmp_path, 1e9).drive)
     assert len(run.metrics) == 12
-    whole = Simulation(earlier).run()
+    whole = earlier().run()
     assert is_same_run(run, whole)
 
 

@@ -111,7 +111,7 @@ def test_commands_state_the_time(command, chosen, tmp_path, capsys, monkeypatch)
     assert main([*options.split(), "--out", str(tmp_path / "out")]) == 0
     out, err = capsys.readouterr()
     assert err.count("pass --cluster.compute.seconds 0.25") == (not chosen)
-    assert ("a new directory" in err) == (not chosen)
+    assert ("a new directory" in err) == (not chosen and command.startswith("simulate"))
     assert "10 ms per gradient" in out or command.startswith("sweep")  # Its table has no times.
 
 

@@ -21,7 +21,7 @@ from offbeat.methods import AllReduceSGD, AsyncSGD
 from offbeat.problems import Split, Supervised
 from offbeat.schedule import Schedule
 from offbeat.simulator.probe import changed_beginning, probe
-from offbeat.simulator.probe_record import Variant, check_probes
+from offbeat.simulator.probe_record import check_probe
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 Y = X[:, :2].argmax(1)
@@ -169,12 +169,12 @@ class Autocast(nn.Sequential):
 
 
 def test_an_earlier_run_that_tracked_its_hold_out_was_probed_without_it(monkeypatch):
-    record, _ = check_probes({}, [Variant(experiment())])
+    record, _ = check_probe({}, experiment())
     record["probes"][0]["machine"] = 0
-    tracked = Variant(replace(experiment(), track=["validation"], data_version=1))
-    assert check_probes(record, [tracked])[1] is None
+    tracked = replace(experiment(), track=["validation"], data_version=1)
+    assert check_probe(record, tracked)[1] is None
     monkeypatch.setenv("MOMENTUM", "0.9")
-    assert "changed the first steps" in check_probes(record, [tracked])[1]
+    assert "changed the first steps" in check_probe(record, tracked)[1]
 
 
 def test_half_precision_has_a_wider_tolerance():
@@ -265,8 +265,9 @@ def test_named_rows_match_their_own_functions_even_if_they_begin_alike():
     other = Ruled(rule=lambda step: 2)
     compare({"a": one, "b": other})
     assert len(compare({"b": other, "a": one}).runs) == 2
-    with pytest.raises(ValueError, match="the method of a changed"):
-        compare({"a": other, "b": one})
+    assert compare({"a": other, "b": one}).runs["a"][0].experiment.method.rule(0) == 2
+    with pytest.raises(ValueError, match="contains a comparison from before"):
+        compare({"a": Ruled(rule=lambda step: 3), "b": other})
 
 
 def test_a_tiny_computed_number_is_compared_relatively():

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import offbeat
-from offbeat import Budget, Cluster, run_sweep
+from offbeat import Budget, Cluster
 from offbeat.cluster import Constant
 from offbeat.methods import DPSGD, AllReduceSGD, AsyncSGD, StochasticGradientPush
 from offbeat.simulator.checkpoints import Checkpointing
@@ -85,18 +85,3 @@ def test_a_resumed_run_stops_at_the_same_model(tmp_path):
         Simulation(whole.experiment).run(SavingOnce(tmp_path, 0.8 * whole.seconds).drive)
     resumed = Simulation(whole.experiment).run(Checkpointing.resuming(tmp_path, 1e9).drive)
     assert is_same_run(resumed, whole)
-
-
-@pytest.mark.slow
-def test_a_sweep_that_trained_past_its_target_loads_but_gets_no_new_cells(tmp_path, capsys):
-    experiment, over = simulate(AsyncSGD(), train_loss=2.2).experiment, {"seed": [0, 1]}
-    rows = run_sweep(experiment, over=over, directory=tmp_path)
-    manifest = tmp_path / "sweep.yaml"
-    manifest.write_text(manifest.read_text().replace(offbeat.__version__, "0.5.0"))
-    assert [row.loss for row in run_sweep(experiment, over=over, directory=tmp_path)] == [
-        row.loss for row in rows
-    ]
-    assert "whose runs trained on after their target" in capsys.readouterr().err
-    (tmp_path / "cells/seed=1/cell.json").unlink()
-    with pytest.raises(ValueError, match="new cells would not be comparable; choose another"):
-        run_sweep(experiment, over=over, directory=tmp_path)

@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 
 from offbeat.runs.locks import LOCK_FILE_NAME
+from offbeat.util.files import GRID_LOCK_NAME
+
+LOCKS = (LOCK_FILE_NAME, GRID_LOCK_NAME)  # Windows cannot read a file that is locked.
 
 
 def states_during(call, directory):
@@ -14,7 +17,7 @@ def states_during(call, directory):
     states = {}
 
     def record():
-        paths = (path for path in sorted(directory.rglob("*")) if path.name != LOCK_FILE_NAME)
+        paths = (path for path in sorted(directory.rglob("*")) if path.name not in LOCKS)
         state = {p.relative_to(directory): p.read_bytes() if p.is_file() else None for p in paths}
         # Nothing reads a draft, so its progress makes no new state.
         states.setdefault(
@@ -46,3 +49,13 @@ def restore(state, directory):
             (directory / name).mkdir()
         else:
             (directory / name).write_bytes(content)
+
+
+def each_kill(directory, call):
+    """Yield once for each state that a kill during `call` can leave, with `directory` in it."""
+    _, states = states_during(lambda _: call(), directory)
+    assert len(states) > 2
+    for state in states:
+        shutil.rmtree(directory)
+        restore(state, directory)
+        yield

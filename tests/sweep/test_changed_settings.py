@@ -1,11 +1,14 @@
 """A sweep's directory gains and loses settings, and its settings can change together."""
 
 import os
+import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import Subset, TensorDataset
 
 import offbeat
 from offbeat import Budget, Cluster
@@ -40,7 +43,7 @@ def supervised(loss=nn.functional.mse_loss):
 
 
 def models():
-    return {path: path.stat().st_mtime_ns for path in Path("out").rglob("model.safetensors")}
+    return {path.stat().st_mtime_ns for path in Path("out").rglob("model.safetensors")}
 
 
 def results(rows):
@@ -61,7 +64,7 @@ def test_other_settings_reuse_equal_runs_and_the_first_call_repeats(over, total)
     before = models()
     rows = sweep(over)
     after = models()
-    assert before.items() <= after.items()
+    assert before <= after
     assert len(after) == total
     assert results(rows) == results(sweep(over, None)) == results(sweep(over))
     assert sum(map(len, offbeat.compare_runs("out").runs.values())) == len(rows)
@@ -86,11 +89,58 @@ def test_swept_data_and_lambdas_keep_their_own_runs():
     "more",
     [{"problem.train": [OTHER_DATA]}, {"problem.loss_function": [lambda x, y: (x - y).sum()]}],
 )
-def test_a_setting_with_data_or_lambdas_is_neither_gained_nor_lost(more):
+def test_a_setting_with_data_or_lambdas_is_gained_and_lost(more):
     for directory, calls in {"gains": ({}, more), "loses": (more, {})}.items():
-        sweep({"seed": [0], **calls[0]}, directory, supervised())
-        with pytest.raises(ValueError, match=f"cannot add, remove or reorder {min(more)}"):
-            sweep({"seed": [0], **calls[1]}, directory, supervised())
+        for over in calls:
+            over = {"seed": [0], **over}
+            if directory == "loses" and len(over) == 1 and "problem.train" in more:
+                # It may be an edit, since the directory has never had this problem.
+                with pytest.raises(ValueError, match="code or data of its problem changed"):
+                    sweep(over, directory, supervised())
+            else:
+                fresh = sweep(over, None, supervised())
+                assert results(sweep(over, directory, supervised())) == results(fresh)
+
+
+def test_data_that_is_no_longer_swept_finds_its_own_run():
+    first = sweep({"problem.train": [DATA, OTHER_DATA]}, "out", supervised())
+    before = models()
+    for row, data in zip(first, [DATA, OTHER_DATA], strict=True):
+        (found,) = sweep({"seed": [0]}, "out", replace(supervised(), train=data))
+        assert found.loss == row.loss
+    assert models() == before
+
+
+def test_an_edit_beside_swept_data_is_refused():
+    over = {"problem.train": [DATA, OTHER_DATA]}
+    sweep(over, "out", supervised(lambda x, y: (x - y).abs().mean()))
+    with pytest.raises(ValueError, match="code or data of its problem changed"):
+        sweep(over, "out", supervised(lambda x, y: (x - y).square().mean()))
+
+
+def test_closures_and_datasets_without_a_lasting_name_are_added_and_found():
+    def scaled(factor):
+        return lambda x, y: factor * (x - y).abs().mean()
+
+    def first(count):
+        return Subset(TensorDataset(DATA.inputs, DATA.targets), range(count))
+
+    for name, make in {"problem.loss_function": scaled, "problem.train": first}.items():
+        for numbers in ([16, 18], [20], [20, 16, 18]):
+            over = {name: list(map(make, numbers))}
+            losses = [[row.loss for row in sweep(over, d, supervised())] for d in (name, None)]
+            assert losses[0] == losses[1]
+        assert len(list(Path(name).rglob("run.json"))) == 3
+
+
+def test_an_earlier_result_keeps_its_runs_when_a_later_call_takes_their_folders():
+    first = sweep(WORKERS)
+    sweep(WORKERS, problem=LeastSquares(dimension=3, batch_size=4))
+    assert [run.metrics[-1].loss for run in first.runs] == [row.loss for row in first]
+    assert len(first.to_dataframe(curves=True)) == 4
+    shutil.rmtree("out/displaced")
+    with pytest.raises(ValueError, match="no longer has the run of this sweep"):
+        first.runs[0]
 
 
 def loss_from_environment(outputs, targets):
@@ -103,7 +153,7 @@ def test_a_gained_setting_is_checked_against_the_saved_probe(more, monkeypatch):
     sweep(WORKERS, "out", supervised(loss_from_environment))
     monkeypatch.setenv("LOSS_SCALE", "2")
     # The checksums run the model too, and would find this change first.
-    monkeypatch.setattr("offbeat.grid.manifest.check_inputs", lambda saved, *_, **__: (saved, None))
+    monkeypatch.setattr("offbeat.experiments.identity.input_record.fingerprint", lambda _: [])
     with pytest.raises(ValueError, match="a file, library or variable changed"):
         sweep(WORKERS | more, "out", supervised(loss_from_environment))
 

@@ -31,12 +31,9 @@ def test_only_a_setting_that_changes_no_loss_has_a_note(capsys):
     assert note in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("kind", ["sweep", "run"])
-def test_a_refusal_shows_the_digits_that_differ(tmp_path, kind):
+def test_a_refusal_shows_the_digits_that_differ(tmp_path):
     def train(lr):
         settings = SMALL | {"optimizer": partial(torch.optim.SGD, lr=lr), "directory": tmp_path}
-        if kind == "sweep":
-            return offbeat.run_sweep(AllReduceSGD(), over={"seed": [0]}, **settings)
         return offbeat.simulate(AllReduceSGD(), resume=True, **settings)
 
     train(1e-5)

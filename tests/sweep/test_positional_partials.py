@@ -38,14 +38,11 @@ def train(kind, directory, *widths):
 
 
 @pytest.mark.parametrize("kind", ["sweep", "comparison"])
-def test_saved_values_keep_their_names_as_others_come_and_go(kind, tmp_path):
+def test_saved_values_keep_their_runs_as_others_come_and_go(kind, tmp_path):
     assert train(kind, tmp_path, 4) == {"mlp": 4}
-    assert train(kind, tmp_path, 4, 8) == {"mlp": 4, "mlp(8)": 8}
-    assert train(kind, tmp_path, 8, 4) == {"mlp": 4, "mlp(8)": 8}
-    assert train(kind, tmp_path, 8) == {"mlp(8)": 8}
+    assert train(kind, tmp_path, 8, 4) == {"mlp(4)": 4, "mlp(8)": 8}
+    assert train(kind, tmp_path, 8) == {"mlp": 8}
     assert len(list(tmp_path.rglob("run.json"))) == 2
-    with pytest.raises(ValueError, match="width was 4 and is now 6"):
-        train(kind, tmp_path, 6, 4)
 
 
 def test_only_equal_names_get_their_positional_arguments():

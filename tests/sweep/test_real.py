@@ -117,12 +117,11 @@ def test_an_interrupted_cell_is_not_saved(endings, tmp_path):
     assert [path.name for path in (tmp_path / "cells").iterdir()] == ["seed=0"]
 
 
-@pytest.mark.parametrize(("real", "kind"), [(True, "real"), (False, "simulated")])
-def test_a_directory_keeps_its_kind(real, kind, endings, tmp_path):
+def test_a_real_run_is_never_taken_for_a_simulated_one(endings, tmp_path):
     endings.append({})
-    sweep(over={"seed": [0]}, directory=tmp_path, real=real)
-    with pytest.raises(ValueError, match=f"contains a {kind} sweep"):
-        sweep(over={"seed": [0, 1]}, directory=tmp_path, real=not real)
+    for real in (True, False, True):
+        rows = sweep(over={"seed": [0]}, directory=tmp_path, real=real, cluster=Cluster(workers=2))
+        assert rows.runs[0].mode == ("processes" if real else "simulated")
 
 
 @pytest.mark.parametrize(
@@ -150,15 +149,6 @@ def test_bad_input_is_refused_before_any_cell_starts(options, message, tmp_path)
     with pytest.raises(ValueError, match=message):
         sweep(**{"over": {"seed": [0]}, "directory": tmp_path} | options)
     assert not [*tmp_path.iterdir()]
-
-
-def test_a_saved_sweep_over_an_ignored_setting_continues(endings, tmp_path, monkeypatch):
-    endings += [{}] * 4
-    over = {"cluster.bandwidth": [1e6, 1e9], "seed": [0]}
-    with monkeypatch.context() as patch:
-        patch.setattr("offbeat.sweep.execute.refuse_ignored_settings", lambda *_: None)
-        sweep(over=over, directory=tmp_path)
-    assert len(sweep(over=over | {"seed": [0, 1]}, directory=tmp_path)) == 4
 
 
 def test_inject_lets_compute_times_vary_and_has_a_notice_in_a_simulation(endings, capsys):

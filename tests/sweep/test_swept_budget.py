@@ -32,9 +32,3 @@ def test_other_limits_stay(capsys):
     assert samples({"budget.seconds": [0.5]}, schedule=Cosine()) == 30_000
     assert samples({"budget.seconds": [0.5], "schedule": [Cosine()]}) == 30_000
     assert "30,000 samples, since it sets the schedule's length" in capsys.readouterr().err
-
-
-def test_a_saved_directory_keeps_the_default_limit(tmp_path, capsys):
-    samples(EPOCHS, budget=Budget(samples=30_000), directory=tmp_path)
-    assert samples({"budget.epochs": [40, 50]}, directory=tmp_path) == 30_000
-    assert "30,000 samples, since the saved runs have it" in capsys.readouterr().err

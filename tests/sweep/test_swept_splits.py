@@ -1,4 +1,4 @@
-"""Data is named by its checksum, and a sweep grows only while its other data is unchanged."""
+"""Data is named by its checksum, which counts as a setting."""
 
 from dataclasses import dataclass
 
@@ -19,9 +19,8 @@ def test_swept_splits_never_take_each_others_runs(tmp_path, kind):
         return [row.loss for row in rows]
 
     low, high = losses(1, 30)
-    for slopes in ([1, 30, 15], [15]):
-        with pytest.raises(ValueError, match="data of its problem changed"):
-            losses(*slopes, test=2)
+    with pytest.raises(ValueError, match="data of its problem changed"):
+        losses(1, 30, 15, test=2)
     (middle,) = losses(15)
     assert low < middle < high
     assert losses(30, 15, 1) == [high, middle, low]

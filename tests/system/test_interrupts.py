@@ -129,8 +129,8 @@ def test_terminated_sweep_reports_how_many_cells_are_done(tmp_path: Path):
     job.send(signal.SIGTERM)
     code, _, errors = job.finish()
     assert code == 130
-    assert errors.startswith("offbeat: interrupted: 0 of 3 cells are done")
-    assert errors.count("\n") == 1
+    _cost, message = errors.splitlines()
+    assert message.startswith("offbeat: interrupted: 0 of 3 cells are done")
 
 
 @pytest.mark.linux

@@ -16,8 +16,8 @@ def test_notebook_definitions_work_in_child_processes(tmp_path):
         [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=180
     )
     notice = "offbeat: importing __main__.Swap, __main__.Regression, named by run/experiment.yaml\n"
-    timing, _, others = done.stderr.partition("\n")
-    assert (done.returncode, others) == (0, notice), done.stderr
+    timing, *others = (line for line in done.stderr.splitlines(True) if "to train" not in line)
+    assert (done.returncode, others) == (0, [notice]), done.stderr
     assert "10 ms per gradient" in timing
     found = json.loads(done.stdout)
 

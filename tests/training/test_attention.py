@@ -51,5 +51,5 @@ def test_fused_kernels_are_enabled_unless_the_run_keeps_the_math_kernel(warning_
 
 def test_an_older_checkpoint_keeps_the_math_kernel_and_scans_for_missing_gradients():
     saved = {"gradients": {}}
-    SIMULATOR.upgrade(9, ROOT, saved)
+    SIMULATOR.steps[10](ROOT, saved)
     assert saved["gradients"] == {"has_marks": True, "math_attention": True}

@@ -232,6 +232,11 @@ class Chart:
         """The names of the series, whose order determines their styles."""
         return list(dict.fromkeys(series.name for panel in self.panels for series in panel.series))
 
+    def marked(self, text: str) -> Chart:
+        """Return it with any text in the titles of its panels, since an image has no caption."""
+        panels = [replace(p, title=f"{p.title} ({text})".lstrip()) for p in self.panels]
+        return replace(self, panels=panels) if text else self
+
     def is_categorical(self, panel: Panel) -> bool:
         return self.has_categories or any(isinstance(x, str) for x in panel.positions)
 

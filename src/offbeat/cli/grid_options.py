@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
+from ..experiments.parsing.command_options import Arguments
 from ..grid import BackendError, Ray
 from ..problems.tasks.common import note
 from ..system.parallel import WorkerKilled
+from ..textio import yaml12
 from ..util.files import is_read_only
 from .directories import existing_directory, output_directory
 from .errors import UsageError, usage_errors
@@ -85,6 +87,11 @@ def execution_arguments(parsed: Any) -> dict[str, Any]:
         "replicas": not parsed.no_replicas,
         "early_stopping": parsed.early_stopping,
     }
+
+
+def given_data_version(arguments: Arguments) -> Any:
+    """Return the value of `--data_version`, which the parser has already checked, or None."""
+    return yaml12.load(str(arguments.value("data_version") or "null"))
 
 
 def check_experiment(experiment: Experiment, backend: str) -> list[str]:

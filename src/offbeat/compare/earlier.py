@@ -19,8 +19,8 @@ from ..experiments.identity.other_machines import processor
 from ..experiments.identity.variable_record import variable_change, variable_checksums
 from ..experiments.parsing.assignments import create_from_settings
 from ..experiments.serialization import to_config
-from ..grid.cell_names import final_folder, final_seeds
-from ..grid.manifest import config_changes
+from ..grid.cell_names import COMPARISON_MANIFEST, final_folders
+from ..grid.manifest import config_changes, read_document
 from ..results.ranking.results import Comparison
 from ..results.reading.compare_runs import compare_runs
 from ..results.rows.provenance import Values
@@ -32,8 +32,8 @@ from ..textio import yaml12
 from ..util.labels import label
 from ..util.notices import NoteKind, join_names, of_kind, say, with_advice
 from ..util.userfile import import_references
-from .storage.directory import has_comparison, saved_manifest
-from .storage.growth import TUNED_KEY
+from .contest import TUNED_KEY
+from .storage.directory import has_comparison
 
 _MENTIONED = (
     *("method", "problem", "optimizer", "schedule"),
@@ -78,18 +78,13 @@ def _read(tuned: object) -> list[_EarlierRow]:
     if isinstance(tuned, str | PathLike):
         if not has_comparison(directory := Path(tuned)):
             raise ValueError(f"tuned is {directory}, which has no comparison; pass its directory")
-        manifest = saved_manifest(directory)
+        path = directory / COMPARISON_MANIFEST
+        manifest = read_document(path) if path.is_file() else {}
         if TUNED_KEY in manifest:  # It has the values even if no run has finished.
-            shared = {"problem": manifest["experiment"]["problem"]}
-            return [
-                _EarlierRow(
-                    row["name"],
-                    *row["selection"],
-                    experiment=shared | row["experiment"],
-                    run=_saved_run(directory, row["name"]),
-                )
-                for row in manifest["rows"]
-            ]
+            try:
+                return _inherited_rows(manifest, final_folders(directory))
+            except (LookupError, TypeError) as error:
+                raise ValueError(f"cannot read {path}: it is incomplete") from error
         tuned = compare_runs(directory, varying=["seed"])
     if not isinstance(tuned, Comparison):
         raise ValueError(
@@ -109,10 +104,25 @@ def _read(tuned: object) -> list[_EarlierRow]:
     ]
 
 
-def _saved_run(directory: Path, name: str) -> Run | None:
-    for seed in final_seeds(directory, name):
-        with suppress(ValueError):  # The run is damaged.
-            return load_run(final_folder(directory, name, seed))
+def _inherited_rows(
+    manifest: Mapping[str, Any], folders: Mapping[str, Sequence[Path]]
+) -> list[_EarlierRow]:
+    shared = {"problem": manifest["experiment"]["problem"]}
+    return [
+        _EarlierRow(
+            row["name"],
+            *row["selection"],
+            experiment=shared | row["experiment"],
+            run=_saved_run(folders.get(row["name"], ())),
+        )
+        for row in manifest["rows"]
+    ]
+
+
+def _saved_run(folders: Sequence[Path]) -> Run | None:
+    for folder in folders:
+        with suppress(ValueError):  # The run is missing or damaged.
+            return load_run(folder)
     return None
 
 

@@ -6,16 +6,13 @@ import functools
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from ..experiments.description import learning_rate
-from ..migrations.grids import MARGIN_RACE_KEY
 from ..results.ranking.results import Tune
 from ..results.rows.settings import Candidate, Space, count_points, equal_grids
 from ..training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
 from ..util.signatures import signature_of
-from .storage.directory import GRID_VERSION, began_with, grid_version_of, saved_manifest
 from .tuning.search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
 
 DEFAULT_EXTENSIONS = 8
@@ -34,22 +31,20 @@ class Grids:
 
     Args:
         rates_of: each row's starting grid.
-        version: the version of the default grid's rules, or 0 if the rates are given.
+        is_default: whether the rates were not given.
         untunable: the one learning rate of each row whose scheduler overrides it.
-        is_kept: whether the same arguments would search by other rules in a new directory.
     """
 
     tune: Tune
     rates_of: Mapping[str, Sequence[float]]
     extend: int
-    version: int
+    is_default: bool
     untunable: Mapping[str, float]
-    is_kept: bool
 
     @property
     def is_refined(self) -> bool:
         """Whether this is the default grid that always ends with midpoints."""
-        return self.tune == "grid" and self.version > 2
+        return self.tune == "grid" and self.is_default
 
     @property
     def rates(self) -> tuple[float, ...]:
@@ -57,7 +52,7 @@ class Grids:
         return tuple(sorted({rate for grid in self.rates_of.values() for rate in grid}))
 
     def searches(
-        self, others: Mapping[str, Space], *, trials: int, seed: int, timed: bool
+        self, others: Mapping[str, Space], *, trials: int, seed: int
     ) -> dict[str, RateSearch]:
         """Return each row's search. `others` has the settings that it tunes with the rate."""
         grids = equal_grids(self.rates_of, others) if self.tune == "grid" else self.rates_of
@@ -69,14 +64,12 @@ class Grids:
                 tune = self.tune if count_points(others[name]) > trials else "grid"
                 searches[name] = plain(name, tune, [self.untunable[name]], others=others[name])
                 searches[name].startup = trials  # On lists alone, TPE mostly repeats a trial.
-            elif self.tune == "grid" and self.version:
+            elif self.is_refined:
                 searches[name] = HalfDecadeSearch(
                     label=name,
                     space={**others[name], "rate": list(rates)},
                     extend=self.extend,
-                    avoids_rising_loss=self.version > 1,
-                    descends_if_flat=self.is_refined,
-                    refinements=REFINEMENTS if self.is_refined else int(self.version > 1 and timed),
+                    refinements=REFINEMENTS,
                 )
             else:
                 searches[name] = plain(name, self.tune, rates, others=others[name])
@@ -88,29 +81,25 @@ def choose_grids(
     tune: Tune,
     rates: Iterable[float] | None,
     extend: int | None,
-    directory: Path | str | None,
+    remembered: int | None,
 ) -> Grids:
-    """Return the grids for the arguments of `compare_methods`. A directory keeps its own rules.
+    """Return the grids for the arguments of `compare_methods`. Its directory may have
+    `remembered` a value of `extend`.
 
     Raises:
         ValueError: if the learning rates cannot be tuned, or `rates` or `extend` is invalid.
     """
-    saved = saved_manifest(directory)
     given = HALF_DECADES if rates is None else sorted(set(rates))
-    is_margin_race = tune == "race" and MARGIN_RACE_KEY in saved
-    is_walk = tune == "walk"
-    start = RACE_START if tune in ("race", "walk") and not is_margin_race else slice(None)
-    tune = "grid" if tune in ("race", "walk") else tune
-    is_one_grid = len(given) == len(HALF_DECADES[start])  # The union of several grids is longer.
-    is_default = rates is None or (tune == "grid" and is_one_grid and began_with(given, saved))
-    if is_walk and not is_default:
+    if tune == "walk" and rates is not None:
         raise ValueError(
             "cannot use rates when tune is walk, which starts from the optimizer's learning rate; "
             "omit rates, or set tune to grid"
         )
-    version = grid_version_of(directory) if is_default and tune != "none" else 0
+    start = RACE_START if tune in ("race", "walk") else slice(None)
+    tune = "grid" if tune in ("race", "walk") else tune
+    is_default = rates is None and tune != "none"
     rates_of = {
-        name: default_rates(row.experiment, tune)[start] if version and rates is None else given
+        name: default_rates(row.experiment, tune)[start] if is_default else given
         for name, row in rows.items()
     }
     if tune != "none":
@@ -118,8 +107,8 @@ def choose_grids(
     can_extend = tune == "grid" and len(given) > 1
     if extend is None:
         varies_optimizer = any("optimizer" in row.values for row in rows.values())
-        most = DEFAULT_EXTENSIONS if version else DEFAULT_EXTRA_RATES if varies_optimizer else 0
-        extend = int(saved.get("extend", most)) if can_extend else 0
+        most = DEFAULT_EXTENSIONS if is_default else DEFAULT_EXTRA_RATES if varies_optimizer else 0
+        extend = 0 if not can_extend else most if remembered is None else remembered
     if extend < 0 or (extend and not can_extend):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
@@ -127,16 +116,14 @@ def choose_grids(
     untunable = {
         name: rate if (rate := learning_rate(row.experiment)) > 0 else rates_of[name][0]
         for name, row in rows.items()
-        if version > 1 and overrides_learning_rate(row.experiment.schedule)
+        if is_default and overrides_learning_rate(row.experiment.schedule)
     }
-    new_version = GRID_VERSION if rates is None else 0
     return Grids(
         tune=tune,
         rates_of=rates_of,
         extend=extend,
-        version=version,
+        is_default=is_default,
         untunable=untunable,
-        is_kept=is_margin_race or (tune == "grid" and version != new_version),
     )
 
 

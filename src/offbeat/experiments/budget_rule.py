@@ -44,11 +44,6 @@ def require_rule(requested: str | None, saved: str, source: object) -> None:
         )
 
 
-def varies_rule(experiments: Sequence[Experiment], varied: Mapping[str, str]) -> bool:
-    """Return whether the runs of a sweep or comparison each have a rule of their own."""
-    return COUNTS_SETTING in varied or len({each.budget.counts for each in experiments}) > 1
-
-
 def say_rule_is_kept() -> None:
     say_once(
         "keeping the saved budget.counts=begun, so asynchronous runs end with the slowest "

@@ -1,4 +1,4 @@
-"""The defaults that saved work began with, which every call that continues it takes over.
+"""The defaults that a saved run began with, which every call that continues it takes over.
 
 To change a default that affects results, add a field here, and a step in `migrations` that writes
 the old value out.
@@ -7,7 +7,7 @@ the old value out.
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -15,26 +15,23 @@ from ..migrations.text import earlier_encoding
 from ..problems import CSV, CharacterText
 from ..problems.data_versions import DataVersion
 from ..textio.text import DataError, read_text
-from .budget_rule import saved_rule, varies_rule, with_rule
+from .budget_rule import saved_rule, with_rule
 from .config_diff import BACKWARD_SETTING, IN_STEP_SETTING, settings
 from .experiment import Experiment
 
 
 @dataclass(frozen=True, kw_only=True)
 class Conventions:
-    """The conventions of a run, checkpoint, sweep or comparison.
+    """The conventions of a run or checkpoint. For a sweep or comparison, see `grid.rules`.
 
     Args:
         source: the saved work, which errors name.
-        data_version: how its data was split and encoded, or None if its runs each have their own.
+        data_version: how its data was split and encoded, or None if the call states that.
         encoding: the encoding of its data files.
-        counts: its `budget.counts`, or None if its runs each have their own.
-        backward: the `cluster.backward` of the runs that set none.
+        counts: its `budget.counts`.
+        backward: the `cluster.backward` of a call that sets none.
         device: the device of a call that names none.
-        evaluate_in_step: that setting, for the runs that leave it open.
-        evaluates_frequently: whether even a costly model is evaluated 30 times.
-        holds_out_evenly: whether each hold-out of a `Supervised` has evenly spaced samples.
-        predates_clean_data: whether no run has data version 6, including those yet to be added.
+        evaluate_in_step: that setting, for a call that leaves it open.
         balances_in_turn: whether a balanced `Dirichlet` partition has `in_turn`.
     """
 
@@ -45,9 +42,6 @@ class Conventions:
     backward: float | None = None
     device: str | None = None
     evaluate_in_step: bool | None = None
-    evaluates_frequently: bool = False
-    holds_out_evenly: bool = False
-    predates_clean_data: bool = False
     balances_in_turn: bool = False
 
     @classmethod
@@ -77,22 +71,7 @@ class Conventions:
             experiment = replace(experiment, cluster=cluster)
         if self.evaluate_in_step is False and experiment.evaluate_in_step is None:
             experiment = replace(experiment, evaluate_in_step=False)
-        if self.evaluates_frequently and experiment._evaluations == "auto":
-            experiment = replace(experiment, _evaluations="frequent")
         return with_rule(experiment, self.counts, self.source) if self.counts else experiment
-
-    def apply_to_grid(
-        self, experiments: Sequence[Experiment], varied: Mapping[str, str]
-    ) -> list[Experiment]:
-        """Like `apply`, but each experiment keeps its own value of the `varied` settings."""
-        shared = replace(self, counts=None) if varies_rule(experiments, varied) else self
-        if varied.keys().isdisjoint({"problem", "problem.encoding"}):
-            return [shared.apply(each) for each in experiments]
-        applied: list[Experiment] = []
-        for each in experiments:
-            encoding = getattr(each.problem, "encoding", None) or self.encoding
-            applied.append(replace(shared, encoding=encoding).apply(each))
-        return applied
 
     def apply_to_data(self, experiment: Experiment) -> Experiment:
         """Apply only what decides the data, and accept input that new work would refuse."""
@@ -101,7 +80,7 @@ class Conventions:
             experiment = experiment.with_data_version(self.data_version)
         if self.balances_in_turn:
             experiment = experiment.with_shards_in_turn()
-        return self.apply_to_hold_out(experiment)._as_saved()
+        return experiment._as_saved()
 
     def _apply_encoding(self, experiment: Experiment) -> Experiment:
         """Apply the saved encoding if it gives the same text.
@@ -120,16 +99,6 @@ class Conventions:
         if encoding == problem.encoding:
             return experiment
         return replace(experiment, problem=with_encoding(problem, encoding))
-
-    def apply_to_hold_out(self, experiment: Experiment) -> Experiment:
-        """Apply only the kind of hold-out. A trial may have one although its row does not."""
-        if self.predates_clean_data:
-            experiment = experiment.without_clean_data()
-        return experiment.with_even_hold_out() if self.holds_out_evenly else experiment
-
-    def apply_device(self, experiment: Experiment) -> Experiment:
-        """Apply the device. `apply` cannot, since only the call knows whether it named one."""
-        return replace(experiment, device=self.device or experiment.device)
 
 
 def with_encoding[T](problem: T, encoding: str | None) -> T:

@@ -1,6 +1,6 @@
-"""Execute the many runs of a comparison, sweep or study. Each of these runs is called a cell.
+"""Execute and store the many runs of a comparison, sweep or study. Each is called a cell.
 
-Start with `executor.py`.
+Start with `executor.py` and `store.py`.
 """
 
 from .backends import BackendError, Ray

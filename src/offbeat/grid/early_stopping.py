@@ -21,16 +21,15 @@ from typing import Any
 from ..experiments.config_diff import IN_STEP_SETTING, files_of, without_folders
 from ..experiments.experiment import Experiment
 from ..experiments.serialization import to_config
+from ..migrations.store import EARLIER
 from ..runs.run import Metrics
 from ..util.errors import Failure, failure_of
 from ..util.labels import optimizer_class
 from ..util.notices import Note
-from ..util.version import __version__
-from .storage import read_result, write_result
-from .tasks import Outcome, Task, TrialTask
+from .key import Key
+from .storage import SCREENING_FOLDER, read_result, write_result
+from .tasks import Outcome, Task, TrialTask, changed_loss
 
-SCREENING_FOLDER = "screening"
-"""The name of the folder that holds the results of screening runs."""
 BUDGET_FRACTION = 0.25
 PROGRESS_FRACTION = 0.5
 
@@ -46,23 +45,27 @@ class _Screening(Task[Losses]):
     samples: float
     seconds: float
 
+    saves_model = False
+
     def should_stop(self, metrics: Sequence[Metrics]) -> bool:
         return metrics[-1].samples >= self.samples or metrics[-1].seconds >= self.seconds
 
     def load(self, folder: Path) -> Losses | None:
         match read_result(folder):
-            case [float(initial), float(loss), *release]:
-                # A run that failed under another release trains again.
-                return None if math.isnan(loss) and release != [__version__] else (initial, loss)
+            case [float(initial), float(loss), *_]:
+                return initial, loss
             case _:
                 return None
+
+    def changed_result(self, folder: Path) -> str | None:
+        return changed_loss(self, self.load(folder), lambda losses: losses[1])
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Losses:
         run = outcome.run
         if run is None or not run.metrics or failure_of(run.error).is_exception:
             return math.nan, math.nan
         losses = float(run.metrics[0].loss), math.nan if run.error else float(run.metrics[-1].loss)
-        write_result(folder, [*losses, __version__])
+        write_result(folder, losses)
         return losses
 
 
@@ -163,15 +166,20 @@ class EarlyStopping:
         samples = BUDGET_FRACTION * (experiment.sample_budget or math.inf)
         seconds = BUDGET_FRACTION * (experiment.budget.seconds or math.inf)
         interval = math.ceil(samples) if seconds == math.inf else None
-        folder = self._directory and self._directory / SCREENING_FOLDER / _folder_name(
-            task, experiment
-        )
+        screened = dataclasses.replace(experiment.with_all_evaluations(), evaluate_every=interval)
+        folder = None
+        keys: list[Key] = []
+        if self._directory and task.keys:
+            folder = self._directory / SCREENING_FOLDER / _folder_name(task, experiment)
+            keys = [dataclasses.replace(task.keys[0], kind="screening")]
+            if len(task.keys) > 1:
+                keys.append(Key("screening", {}, {EARLIER: "", "name": folder.name}))
         return _Screening(
             name=task.name,
             folder=folder,
-            experiment=dataclasses.replace(
-                experiment.with_all_evaluations(), evaluate_every=interval
-            ),
+            keys=keys,
+            problem_key=task.problem_key,
+            experiment=screened,
             samples=samples,
             seconds=seconds,
         )
@@ -182,7 +190,7 @@ def _folder_name(task: Task[Any], experiment: Experiment) -> str:
     config = to_config(experiment, print_numbers=True)
     if not experiment.cluster.backward:  # The names of saved screenings do not depend on a 0.
         config["cluster"].pop("backward", None)
-    config.pop(IN_STEP_SETTING, None)  # Nor on this, which a directory cannot change.
+    config.pop(IN_STEP_SETTING, None)  # Nor on this.
     sources = [file.read_bytes() for file in files_of(config)]
     identity = task.folder and task.folder.name, without_folders(config), sources
     return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]

@@ -133,9 +133,9 @@ class _Driver:
                 raise cause from None
             reason = f"{type(cause).__name__}: {str(cause).strip()}".splitlines()[0]
             advice = "; install it on every node" if isinstance(cause, ImportError) else ""
-            name = batch.missing[0].name
+            name = batch.tasks[0].name
             raise BackendError(f"Ray could not run {name}: {reason}{advice}") from error
-        for task in batch.missing:
+        for task in batch.tasks:
             if task.folder is not None:
                 save_files(task.folder, files[task.folder])
         return batch, results

@@ -4,24 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from numbers import Real
-from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget
 from ..schedule import Schedule
 from ..util.notices import say
 from ..util.numeric import as_list
-from .manifest import Settings, read_flat
+from .manifest import Settings
 
 _LIMITS = ("budget.samples", "budget.epochs", "budget.seconds")
 
 
-def swept_budget(given: Settings, swept: Settings, manifest: Path | None) -> Budget | None:
+def swept_budget(given: Settings, swept: Settings) -> Budget | None:
     """Return the budget that the `swept` values apply to, or None for the default one.
 
     Args:
         given: the call's other settings. A limit among them stays.
-        manifest: the file in which an earlier call may have saved the default limit.
     """
     if "budget" in swept or any(given.get(name) is not None for name in ("budget", *_LIMITS)):
         return given.get("budget")
@@ -32,15 +30,13 @@ def swept_budget(given: Settings, swept: Settings, manifest: Path | None) -> Bud
             first[name.removeprefix("budget.")] = values[0]
     if not first or "budget.samples" in swept:  # Those values overwrite the default.
         return None
-    saved = read_flat(manifest) if manifest and manifest.is_file() else {}
     schedules = _values(swept, "schedule") or [given.get("schedule")]
-    if "epochs" not in first and any(map(_needs_samples, schedules)):
-        reason = "it sets the schedule's length; to remove it, give the schedule a length"
-    elif saved.get("experiment.budget.samples") == DEFAULT_SAMPLES:
-        reason = "the saved runs have it; to remove it, choose another directory"
-    else:
+    if "epochs" in first or not any(map(_needs_samples, schedules)):
         return Budget(**first)
-    say(f"each run keeps the default limit of {DEFAULT_SAMPLES:,} samples, since {reason}")
+    say(
+        f"each run keeps the default limit of {DEFAULT_SAMPLES:,} samples, since it sets the "
+        "schedule's length; to remove it, give the schedule a length"
+    )
     return None
 
 

@@ -13,12 +13,14 @@ import os
 import tempfile
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.problems.problem import DataError
+from offbeat.util.callers import set_context_var
 from offbeat.util.compressed import READ_ERRORS, read_bytes
 from offbeat.util.files import cache_folders, move
 from offbeat.util.notices import Routine, say
@@ -144,6 +146,13 @@ def download(file: PublishedFile, folder: Path) -> Path:
         f"cannot download {file.name} into {folder} ({'; '.join(failures)}): download it manually"
         f"{checksum_note} and set data_dir or {DATA_VARIABLE} to its directory"
     )
+
+
+@contextmanager
+def downloading_once() -> Generator[None]:
+    """Do not try a download again during the block, once it has failed."""
+    with set_context_var(FAILED_DOWNLOADS, FAILED_DOWNLOADS.get({})):
+        yield
 
 
 def _download_missing(file: PublishedFile, folders: Sequence[Path]) -> Path:

@@ -105,9 +105,7 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
         advice = for_caller("raise extend, or widen rates", "raise --extend, or widen --rates")
-        notes.append(f"{GRID_EDGE_NOTE}; {advice} in another directory")
+        notes.append(f"{GRID_EDGE_NOTE}; {advice}")
     if any(name in entry._record.edges for entry in entries for name in entry.tuned):
-        notes.append(
-            f"{VALUE_EDGE_NOTE}; widen {for_caller('over', '--over')} in another directory"
-        )
+        notes.append(f"{VALUE_EDGE_NOTE}; widen {for_caller('over', '--over')}")
     return notes + failure_notes(entries)

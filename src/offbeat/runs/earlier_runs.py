@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -54,14 +54,8 @@ def save_draft(draft: Path, directory: Path) -> None:
         move_run_in(draft, directory)
 
 
-def move_run_in(
-    draft: Path, folder: Path, own: Collection[Path] = (), markers: Sequence[str] = ("run.json",)
-) -> None:
-    """Move a run from `draft` into `folder`, after keeping what is in its way.
-
-    Args:
-        markers: the files that mark `folder` as complete.
-    """
+def move_run_in(draft: Path, folder: Path, own: Collection[Path] = ()) -> None:
+    """Move a run from `draft` into `folder`, after keeping what is in its way."""
     names = {*RUN_FILES, *os.listdir(draft)}
     belonging = [path for path in companions(folder) if path not in own]
     if not (folder / "run.json").exists():
@@ -76,7 +70,7 @@ def move_run_in(
         keep_earlier(folder, [*result_files(folder), *needed, *belonging])
     if JOURNALS_FOLDER in names:
         keep_other_files(folder / JOURNALS_FOLDER)
-    replace_files(draft, folder, names, markers)
+    replace_files(draft, folder, names, ["run.json"])
 
 
 def run_paths(folder: Path) -> list[Path]:

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import torch
 
-from ..experiments.conventions import Conventions
 from ..experiments.experiment import Experiment
 from ..experiments.identity.reachable import keeping_generators
 from ..problems.own import is_own_problem
@@ -45,15 +44,13 @@ def _has_unused_gpu() -> bool:
     return is_slice or count_gpus_with_nvml() > 0  # PyTorch counts no MIG slice with NVML.
 
 
-def with_default_device(
-    experiments: Sequence[Experiment], saved: Conventions | None
-) -> list[Experiment]:
-    """Give the experiments of a call without a device that of the `saved` work or of their model.
+def with_default_device(experiments: Sequence[Experiment], saved: str | None) -> list[Experiment]:
+    """Give the experiments of a call without a device the `saved` one, or that of their model.
 
     They all get the same one, which the first decides.
     """
-    if saved is not None and saved.device is not None:
-        return [saved.apply_device(experiment) for experiment in experiments]
+    if saved is not None:
+        return [replace(experiment, device=saved) for experiment in experiments]
     gpu = visible_gpu()
     if gpu is None:
         return list(experiments)

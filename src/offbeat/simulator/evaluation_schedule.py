@@ -35,7 +35,7 @@ class Limits(NamedTuple):
 
 LIMITS = Limits(ratio=1, small_work=5e9)
 FREQUENT_LIMITS = Limits(ratio=3, small_work=1.5e11)
-"""The limits of saved work that began with them."""
+"""The limits of a checkpoint that began with them."""
 
 
 class Position(Protocol):

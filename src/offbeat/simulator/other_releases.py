@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import fmean, stdev
@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from ..experiments.experiment import Experiment
-from ..experiments.identity.inputs import distinct_parts
 from ..experiments.identity.reachable import keeping_generators
 from ..migrations.runs import is_from_other_release, predates_widening
 from ..problems import Samples
@@ -47,17 +46,6 @@ def has_model_of_other_release(folder: Path) -> bool:
     """Return whether a folder has a run that another release finished without an error."""
     record = read_record(folder)
     return bool(record) and not record.get("error") and is_from_other_release(record)
-
-
-def changed_model(runs: Iterable[tuple[Path, Experiment]]) -> str | None:
-    """Apply `changed_metric` to one model of another release for each problem of these runs."""
-    by_problem: dict[int, tuple[Path, Experiment]] = {}
-    for folder, experiment in runs:
-        if id(experiment.problem) not in by_problem and has_model_of_other_release(folder):
-            by_problem[id(experiment.problem)] = folder, experiment
-    problems = distinct_parts({"problem": each.problem} for _, each in by_problem.values())
-    changes = (changed_metric(*by_problem[id(problem)]) for _, problem in problems)
-    return next(filter(None, changes), None)
 
 
 def changed_metric(folder: Path, experiment: Experiment) -> str | None:

@@ -108,6 +108,8 @@ class Counter:
     ) -> None:
         self._show, self.total, self._unit, self._log = show, total, unit, log
         self._report = report
+        self.saved = 0
+        """How many of the units that are not done yet will be reused, and take no time."""
         self._done, self._position, self._status = 0, 0.0, ""
         self._logged_at = self._moved_at = time.monotonic()
         self._worked_units = self._worked_seconds = 0.0
@@ -118,6 +120,7 @@ class Counter:
         now = time.monotonic()
         if is_reused:
             self._position += 1
+            self.saved = max(0, self.saved - 1)
         else:  # Work such as the last evaluation follows a unit's last call of `partly`.
             self._worked_seconds += now - self._moved_at
         self._moved_at = now
@@ -155,7 +158,7 @@ class Counter:
         """Return the time that the other units will take, or None if none has been worked on."""
         if not self._worked_units:
             return None
-        units = max(0.0, self.total - self._position)
+        units = max(0.0, self.total - self._position - self.saved)
         return _bar_class().format_interval(units * self._worked_seconds / self._worked_units)
 
 
@@ -187,3 +190,14 @@ def count_runs(
             yield Counter(show, total, "run", log=False, report=label if reports else None)
     else:
         yield progress if callable(progress) else lambda _: None
+
+
+def say_cost(label: str, saved: int, planned: int, most: int, difference: str = "") -> None:
+    """Say how many runs are saved, how many more are `planned`, and the `most` that may be.
+
+    `difference` describes a setting that differs from the latest call.
+    """
+    text = f"{planned:,} to train" if planned == most else f"about {planned:,} to train"
+    text += "" if planned == most else f", and at most {most:,}"
+    text += f" (since the last call, {difference})" if difference else ""
+    say(Routine(f"{label}: {saved:,} run{'s' * (saved != 1)} saved, {text}"))

@@ -19,11 +19,11 @@ from rich.table import Table
 from ...charts.summary import Summary, format_alike
 from ...cluster import Cluster
 from ...compare.tuning.search import RateSearch, rate_search
-from ...compare.tuning.tasks import run_label
 from ...core.method import Method
 from ...experimental.script_comparison import comparison
 from ...experimental.script_comparison.comparison import Result
 from ...experimental.script_comparison.jobs import MANIFEST, Jobs, final_value
+from ...grid.cell_names import run_label
 from ...results.ranking.table import FORMATS
 from ...results.rows.target import Target
 from ...runs.earlier_runs import is_kept, is_same_run, result_files

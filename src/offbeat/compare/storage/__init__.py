@@ -1,4 +1,4 @@
-"""Save, grow and read the directory of a comparison.
+"""The manifest and tables of a comparison. `grid.store` has its runs.
 
 Start with `directory.py`.
 """

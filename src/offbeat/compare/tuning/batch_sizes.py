@@ -24,5 +24,5 @@ def require_comparable_trials(trials: Sequence[Trial], metric: str) -> None:
     if are_incomparable(starts):
         raise ValueError(
             f"cannot tune {BATCH_SIZE}: {INCOMPARABLE}; pass a target on {OTHER_METRIC}, such as "
-            "'f1>=0.8', and set tune_for to final, in a new directory"
+            "'f1>=0.8', and set tune_for to final"
         )

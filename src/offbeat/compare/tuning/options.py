@@ -12,6 +12,13 @@ from ...results.rows.settings import BATCH_SIZE
 from ...results.rows.target import Target
 from ...util.numeric import as_number, convert_numbers
 
+_UNFIT_ARGUMENTS = {
+    "none": ("rates", "over", "extend", "tuning_seeds"),
+    "walk": ("rates", "over"),
+    "optuna": ("extend",),
+}
+"""The arguments that each search does not take."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class SearchOptions:
@@ -78,22 +85,22 @@ def listed_rates(rates: Sequence[float] | None) -> list[float] | None:
     return None if rates is None else list(map(as_number, rates))
 
 
-def default_tune(
-    rates: Sequence[float] | None, over: Mapping[str, Any] | None, saved: Mapping[str, Any]
-) -> Tune:
-    """Return the search of a call that names none. A `saved` grid, race or walk keeps its own."""
-    kept = saved.get("tune")
-    if kept not in ("grid", "race", "walk") or (kept == "walk" and over):
-        return "race" if rates is None else "grid"
-    return kept if rates is None or {*rates} == {*saved["rates"]} else "grid"
+def remembered_tune(remembered: Mapping[str, Any], given: SearchOptions) -> Tune | None:
+    """Return a directory's search, unless the `given` arguments imply another."""
+    tune = remembered.get("tune")
+    is_unfit = any(getattr(given, name) is not None for name in _UNFIT_ARGUMENTS.get(str(tune), ()))
+    rates = remembered.get("rates") or ()
+    has_other_rates = given.rates is not None and {*given.rates} != {*rates}
+    is_implied = is_unfit or has_other_rates or given.early_stopping
+    return None if is_implied or (tune == "none" and given.timed) else tune
 
 
 def default_tune_for(
-    target: float | str | None, tune: Tune, over: Mapping[str, Any] | None, saved: Mapping[str, Any]
+    target: float | str | None, tune: Tune, over: Mapping[str, Any] | None, saved: TuneFor | None
 ) -> TuneFor:
-    """Return what a `saved` comparison tuned for, or else what ranks, if it can be tuned for."""
+    """Return what a directory has `saved`, or else what ranks, if it can be tuned for."""
     if tune == "none" or BATCH_SIZE in (over or ()):
         return "final"
-    if saved:
-        return saved.get("tune_for", "final")
-    return "final" if target is None or math.isnan(Target.parse(target).value) else "time"
+    if target is None:
+        return saved or "final"
+    return "final" if math.isnan(Target.parse(target).value) else saved or "time"

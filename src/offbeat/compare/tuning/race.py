@@ -21,7 +21,7 @@ class Race(RateSearch):
 
     seed_count: int
 
-    def fewest_trials(self, seed_count: int) -> int:
+    def planned_trials(self, seed_count: int) -> int:
         return self.planned + min(2, self.size) * (seed_count - 1)
 
     def next_seeds(self, values: Values, seeds: Sequence[int]) -> Sequence[int]:

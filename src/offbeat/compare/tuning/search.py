@@ -9,6 +9,7 @@ import math
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import ClassVar
 
 import torch
 
@@ -68,15 +69,22 @@ class RateSearch(Search):
 
     label: str
     trials: list[Trial] = field(default_factory=list[Trial])
+    growth: ClassVar[int] = 1
+    """The most learning rates that one extension adds."""
 
     @property
     def edges(self) -> list[str]:
         """The grids to extend: only the learning rate's, since other values may be invalid."""
         return [name for name in super().edges if name == "rate"]
 
-    def fewest_trials(self, seed_count: int) -> int:
+    def planned_trials(self, seed_count: int) -> int:
         """Return the number of trials that are planned before any result is known."""
         return self.planned * seed_count
+
+    def most_trials(self, seed_count: int) -> int:
+        """Return the number of trials that it cannot exceed. It must not have begun."""
+        per_rate = self.size // len(self._lists["rate"]) if self.extend else 0
+        return (self.planned + self.extend * self.growth * per_rate) * seed_count
 
     def next_seeds(self, values: Values, seeds: Sequence[int]) -> Sequence[int]:
         """Return the tuning seeds on which proposed values run in this round."""
@@ -85,15 +93,9 @@ class RateSearch(Search):
 
 @dataclass(kw_only=True)
 class HalfDecadeSearch(RateSearch):
-    """A grid that starts and ends at half decades, and is extended by more of them.
+    """A grid that starts and ends at half decades, and is extended by more of them."""
 
-    Args:
-        avoids_rising_loss: whether it grows downward while its lowest rate raises the loss.
-        descends_if_flat: whether it also does while its lowest rate has about the lowest loss.
-    """
-
-    avoids_rising_loss: bool = True
-    descends_if_flat: bool = False
+    growth = 2
 
     def extend_lists(self) -> None:
         """Add a rate at each end that may hide a better one, or a lower one if all diverged."""
@@ -102,9 +104,9 @@ class HalfDecadeSearch(RateSearch):
         if best and (best.rate == rates[-1] or self._is_flat_at(rates[-1])):
             rates.append(next_half_decade(rates[-1], 1))
         may_hide_better = best.rate == rates[0] if best else any(map(has_diverged, at_lowest))
-        may_hide_better = may_hide_better or (self.descends_if_flat and self._is_flat_at(rates[0]))
+        may_hide_better = may_hide_better or self._is_flat_at(rates[0])
         rising = sum(trial._has_rising_loss or has_diverged(trial) for trial in at_lowest)
-        if may_hide_better or (self.avoids_rising_loss and 2 * rising > len(at_lowest)):
+        if may_hide_better or 2 * rising > len(at_lowest):
             rates.insert(0, next_half_decade(rates[0], -1))
 
     def _is_flat_at(self, rate: float) -> bool:

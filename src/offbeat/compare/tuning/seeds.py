@@ -1,4 +1,4 @@
-"""Choose the seeds with which a comparison tunes. A directory keeps those of its first call."""
+"""Choose the seeds with which a comparison tunes. A directory remembers them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,8 @@ from numbers import Integral
 from typing import NamedTuple
 
 from ...grid.cell_names import MAX_CELLS
-from ...grid.manifest import Settings
 from ...grid.search import MIN_TUNING_SEEDS
 from ...util.arguments import quoted
-from ...util.notices import for_caller
 from ...util.numeric import as_integers, as_number
 from .search import tuning_seeds
 
@@ -66,30 +64,3 @@ def choose_seeds(
             "use other seeds, since a seed that selected the settings would bias the result"
         )
     return chosen
-
-
-def saved_seeds(manifest: Settings) -> TuningSeeds:
-    """Return a manifest's tuning seeds."""
-    return TuningSeeds(manifest["tuning_seeds"], manifest["sampler_seed"])
-
-
-def how_to_repeat(
-    used: TuningSeeds, fresh: TuningSeeds, tune: str, *, are_given: bool, kept_extend: int | None
-) -> str:
-    """Return what a call needs to tune in the same way in a new directory, or "".
-
-    `fresh` has the seeds that it would use there by default.
-    """
-    steps: list[str] = []
-    if tune != "none" and not are_given and used.trials != fresh.trials:
-        listed = ",".join(map(str, used.trials))
-        if tune == "walk":  # With tuning seeds, it is not the default.
-            steps.append("set tune to walk")
-        steps.append(
-            "pass " + for_caller(f"tuning_seeds={used.trials}", f"--tuning_seeds {listed}")
-        )
-    if tune == "optuna" and used.sampler != fresh.sampler:
-        steps.append(f"list {used.sampler} first in seeds")
-    if kept_extend is not None:
-        steps.append(f"pass extend={kept_extend}")
-    return " and ".join(steps)

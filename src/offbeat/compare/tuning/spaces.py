@@ -12,9 +12,7 @@ from ...results.ranking.results import Tune
 _EXAMPLE = "optuna.distributions.FloatDistribution(1e-5, 0.1, log=True)"
 
 
-def tuned_values(
-    over: Mapping[str, Any], tune: Tune, manifest: Mapping[str, Any]
-) -> dict[str, Sequence[Any] | Range]:
+def tuned_values(over: Mapping[str, Any], tune: Tune) -> dict[str, Sequence[Any] | Range]:
     """Return the values of each setting, with a list or a `Range` in place of a distribution.
 
     Raises:
@@ -22,7 +20,7 @@ def tuned_values(
     """
     return {
         name: values if _is_listed(values) else _from_distribution(name, values, tune)
-        for name, values in with_plain_values(over, manifest).items()
+        for name, values in with_plain_values(over).items()
     }
 
 

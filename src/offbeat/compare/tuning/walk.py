@@ -42,8 +42,11 @@ class Walk(RateSearch):
     run at the same time, and still takes fewer rounds than a race.
     """
 
-    def fewest_trials(self, seed_count: int) -> int:
-        return min(2, self.size)
+    def planned_trials(self, seed_count: int) -> int:
+        return min(4, self.most_trials(seed_count))
+
+    def most_trials(self, seed_count: int) -> int:
+        return self.size + 2 * self.extend if self.size > 1 else 1
 
     def next_seeds(self, values: Values, seeds: Sequence[int]) -> Sequence[int]:
         return seeds[:1]

@@ -3,10 +3,9 @@
 Settings do not describe the user's code or data, so checksums do. Each decides one question:
 
 - May saved work be reused? `input_record` stores the checksums of everything that an experiment
-  reaches (`inputs`) and the results of one minibatch (`fingerprint`). If a call has only new
-  problems, `fixed_data` compares the data that it does not vary. `other_machines` has the rule for
-  work from another machine, which compares a `tolerant` description instead. `named_rows` ties
-  each row to its own checksums, and `simulator.probe` sees what no checksum can.
+  reaches (`inputs`) and the results of one minibatch (`fingerprint`). `other_machines` has the rule
+  for work from another machine, which compares a `tolerant` description instead. `versions` tells
+  apart the lambdas and data of one sweep, and `simulator.probe` sees what no checksum can.
   `read_entries` finds the entries of a config that do not count.
 - Are runs seeds of one experiment? `edits` compares the user's `definitions`, by their bytecode or
   across Pythons by their `syntax`, their `variables` (see `variable_record`), and the row of the

@@ -9,8 +9,6 @@ import copy
 from dataclasses import dataclass, field
 from typing import Self
 
-from offbeat.problems.data_versions import ALL_OF_TRAIN as ALL_OF_TRAIN
-from offbeat.problems.data_versions import LATEST_VERSION as LATEST_VERSION
 from offbeat.problems.data_versions import DataVersion
 from offbeat.problems.holdout import hold_out
 from offbeat.problems.samples import Samples

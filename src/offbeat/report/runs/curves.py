@@ -289,14 +289,11 @@ def chart_of(
 
 
 def mark_unfinished(chart: Chart, ranking: Ranking) -> Chart:
-    """Say above the panels if runs are missing or not alike, since an image has no caption."""
+    """Say above the panels if runs are missing or not alike."""
     is_named = all(each.key is not None for each in ranking.named)
     marks = {
         "unfinished": ranking.table.unfinished,
         "different data": ranking.table.data_notes,
         "code changed between runs": edit_notes(ranking.table.runs, (), is_named),
     }
-    if not (text := ", ".join(mark for mark, notes in marks.items() if notes)):
-        return chart
-    panels = [replace(p, title=f"{p.title} ({text})".lstrip()) for p in chart.panels]
-    return replace(chart, panels=panels)
+    return chart.marked(", ".join(mark for mark, notes in marks.items() if notes))

@@ -115,8 +115,7 @@ class Standings:
         note = with_advice(
             "The learning rates were tuned for the final value, so these times may be longer than "
             "necessary",
-            "in a new directory, set tune_for to time, with a target that is also reached in "
-            "validation",
+            "set tune_for to time, with a target that is also reached in validation",
         )
         return [note]
 
@@ -138,5 +137,5 @@ def staleness_notes(
     if is_default and is_compared and "method.strength" not in varied:
         fact = f"{name} has its default strength of {default}, which often has no effect"
         over = for_caller('over={"method.strength": [1, 4, 16]}', "--over method.strength=1,4,16")
-        notes.append(with_advice(fact, f"tune it with {over}, in a new directory"))
+        notes.append(with_advice(fact, f"tune it with {over}"))
     return notes

@@ -21,7 +21,7 @@ from ...runs.naming import LR_SETTING, settings_of
 from ...runs.notes import merged_notes, notes_beyond_caveats
 from ...runs.run import Run
 from ...util.arguments import quoted
-from ...util.errors import error_fields
+from ...util.errors import Failure, error_fields, failure_of
 from ...util.frames import with_numbers
 from ...util.long_lists import ShortLists
 from ...util.notices import Note, NoteKind, join_names, of_kind, say
@@ -158,6 +158,10 @@ class Comparison:
         ]
         for entry in self._failed_without_run:
             row = {"method": entry.label, "family": entry.family, **error_fields(entry.error)}
+            if failure_of(entry.error) is Failure.INTERRUPTED and entry.rate is not None:
+                # A reader may find final runs that have finished since.
+                row |= {"rate": entry.rate, "rate_at_edge": entry.at_edge, **entry.identity}
+                row |= _abandoned_column(entry)
             rows.append({**row, **(entry.identity if entry.key else {})})
         return rows
 

@@ -83,13 +83,11 @@ def tuning_advice(effects: Iterable[Effect], entries: Sequence[Entry]) -> list[s
     if not any(effect.needs_finer_tuning for effect in effects):
         return []
     requests = [entry._record.request for entry in entries]
-    has_settings = any(trial.settings for entry in entries for trial in entry.trials)
     if any(request.tune == "optuna" for request in requests):
-        return ["More trials, in a new directory, would help more than seeds"]
+        return ["More trials would help more than seeds"]
     if any(request.tune == "walk" for request in requests):
-        return ["Setting tune to race, in a new directory, would help more than seeds"]
-    where = ", in a new directory," if has_settings else ""
-    return [f"Finer rates{where} would help more than seeds: try rates={_finer_rates(entries)}"]
+        return ["Setting tune to race would help more than seeds"]
+    return [f"Finer rates would help more than seeds: try rates={_finer_rates(entries)}"]
 
 
 def _finer_rates(entries: Sequence[Entry]) -> list[float]:

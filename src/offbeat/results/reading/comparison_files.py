@@ -15,13 +15,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from ...grid.cell_names import COMPARISON_MANIFEST as MANIFEST
-from ...grid.cell_names import current_runs
-from ...grid.manifest import Settings, read_flat
+from ...grid.cell_names import current_runs, final_folders
+from ...grid.manifest import REMEMBERED_KEY, Settings, read_flat
 from ...migrations.grids import table_encoding, was_target_given
 from ...migrations.kinds import read_error
 from ...textio.csv_output import unescape
 from ...textio.tables import read_table
-from ...util.errors import failure_of
+from ...util.errors import Failure, failure_of
 from ...util.labels import file_name
 from ..ranking.results import Entry, Trial
 from ..rows.build_provenance import with_record
@@ -53,8 +53,15 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
         first_seed=seeds[0] if seeds and isinstance(seeds, list) else None,
         evaluator=manifest.get("experiment.evaluator", ""),
     )
-    # A manifest without "rows" has sorted methods. comparison.csv has the failures last.
-    listed = manifest.get("methods") if "rows" in manifest else [trial.label for trial in trials]
+    is_stored = any(key.startswith(REMEMBERED_KEY) for key in manifest)
+    folders = final_folders(folder) if is_stored else {}
+    # An early manifest has sorted methods. comparison.csv has the failures last.
+    is_ordered = is_stored or "rows" in manifest
+    listed = manifest.get("methods") if is_ordered else [trial.label for trial in trials]
+    for name, paths in folders.items():  # Its finished runs count, even if the tables lack them.
+        is_interrupted = failure_of(errors.get(name)) is Failure.INTERRUPTED
+        if is_interrupted and any((path / "run.json").is_file() for path in paths):
+            del errors[name]
     order = list(dict.fromkeys([*(listed or ()), *map(_entry_name, rows)]))
     entries: dict[str, Entry] = {}
     for row in rows:
@@ -79,8 +86,9 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
         )
         entry = with_record(entry, order.index(name), request)
         # A run's folder name includes its seed only if the comparison had several.
-        for text in (name, f"{name} seed {seed}") if seed else (name,):
-            entries.setdefault(file_name(text), entry)
+        texts = (name, f"{name} seed {seed}") if seed else (name,)
+        for key in [path.name for path in folders.get(name, ())] or map(file_name, texts):
+            entries.setdefault(key, entry)
     return entries
 
 
@@ -88,14 +96,6 @@ def listed_runs(folder: Path) -> list[Path]:
     """Return the `current_runs` in the order of a comparison's table, and any others after them."""
     order = {name: k for k, name in enumerate(entries_from_tables(folder))}
     return sorted(current_runs(folder), key=lambda path: order.get(path.name, len(order)))
-
-
-def has_result(folder: Path) -> bool:
-    """Return whether a comparison's table has a final run that did not raise."""
-    with suppress(ValueError):  # The table is damaged.
-        runs = (row for row in _read_rows(folder / "comparison.csv") if row.get("seed"))
-        return not all(failure_of(read_error(row)).is_exception for row in runs)
-    return False
 
 
 def _read_trials(folder: Path, goal: Target) -> list[Trial]:

@@ -1,8 +1,8 @@
-"""Rebuild a sweep's result from its saved sweep.csv, for plots and exports."""
+"""Rebuild a sweep's result from its directory, for plots and exports."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -24,11 +24,13 @@ from ..sweeps.row import (
     TIME_METRICS,
     Row,
     fill_missing_fields,
+    saved_row,
     swept_values,
 )
 from ..sweeps.rows import Rows
 from ..sweeps.runs import SweepRuns
 from .directories import directory_kind
+from .unfinished import unfinished_note
 
 _OTHERS = (*OTHER_METRICS, *TIME_METRICS)
 
@@ -63,10 +65,13 @@ def load_sweep(sweep: Rows | Path | str) -> Rows:
     manifest = read_flat(directory / MANIFEST)
     swept = saved_values(directory)
     cells = directory / CELLS_FOLDER
-    rows = Rows(
-        fill_missing_fields(row, cells / row.cell)
-        for row in _read_rows(directory / "sweep.csv", swept)
-    )
+    listed = current_cells(directory)
+    found = _read_rows(directory / "sweep.csv", swept)
+    if sorted(tuple(row.values.values()) for row in found) != sorted(map(_texts, listed.values())):
+        found = list(_finished_rows(cells, listed))
+    if not found:
+        raise ValueError(f"the sweep in {directory} has no finished run yet; repeat its call")
+    rows = Rows(fill_missing_fields(row, cells / row.cell) for row in found)
     split = manifest.get("experiment.evaluate_on", "test")
     is_real = bool(manifest.get("real"))
     links = manifest.get(LINKS_KEY, ())
@@ -74,10 +79,25 @@ def load_sweep(sweep: Rows | Path | str) -> Rows:
     # Ignore unreadable cell folders here, since only the captions need them.
     with suppress(KeyError, OSError, TypeError, ValueError):
         rows.describe(lambda row: _describe_cell(cells / row.cell))
+    if len(rows) < len(listed):
+        note = unfinished_note("sweep", len(rows), len(listed))
+        setup = f"{rows.setup} {note}.".strip()
+        rows._display = replace(rows._display, setup=setup, unfinished=note)
     rows.runs = SweepRuns(directory)
     for row in rows:
         rows.runs.add(cells / row.cell, None)
     return rows
+
+
+def _texts(values: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(values.values())
+
+
+def _finished_rows(cells: Path, listed: Mapping[str, Mapping[str, str]]) -> Iterator[Row]:
+    """Read the cells of a sweep whose table is missing, as it is until the sweep has finished."""
+    for name, values in listed.items():
+        with suppress(KeyError, TypeError, AttributeError):  # It is missing or damaged.
+            yield saved_row(name, values, read_result(cells / name))
 
 
 def _describe_cell(folder: Path) -> Description:
@@ -86,11 +106,9 @@ def _describe_cell(folder: Path) -> Description:
 
 
 def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
-    """Read sweep.csv, which must have one row for each combination of the swept values."""
-    if not path.is_file():
-        raise ValueError(f"the sweep in {path.parent} is unfinished; repeat its command first")
+    """Read sweep.csv, or return [] if it is missing or unreadable."""
     try:
-        rows = [
+        return [
             Row(
                 cell=row["cell"],
                 values={name: row[name] for name in swept},
@@ -108,12 +126,8 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
                 path, ["cell", "accuracy", "loss", "error", *swept], table_encoding(path)
             )
         ]
-    except ValueError:
-        rows = []  # The check below reports an unreadable table as changed.
-    combinations = sorted(tuple(row.values.values()) for row in rows)
-    if combinations != sorted(tuple(cell.values()) for cell in current_cells(path.parent).values()):
-        raise ValueError(f"{path} was changed, or the sweep is unfinished; repeat its command")
-    return rows
+    except OSError, ValueError:
+        return []
 
 
 def _notes_of(folder: Path) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ...grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
 from ...grid.manifest import read_flat
-from ...grid.storage import CELLS_FOLDER, REPLACING_FILE
+from ...grid.storage import CELLS_FOLDER
 from ...migrations.kinds import read_error
 from ...textio.csv_output import read_rows
 from ...util.errors import Failure, failure_of
@@ -16,16 +16,20 @@ from ...util.notices import Note, NoteKind
 from ..ranking.results import UNFINISHED
 from .comparison_files import entries_from_tables
 
+_REPLACING_FILE = "replacing.txt"
+"""Earlier releases wrote it while a directory could mix the final runs of two selections."""
+
+
+def unfinished_note(kind: str, done: int, total: int) -> str:
+    return Note(f"The {kind} is unfinished: it has {done} of {total} runs", NoteKind.UNFINISHED)
+
 
 def unfinished_notes(runs: Iterable[Path]) -> list[str]:
-    """Return a note for each unfinished sweep or comparison whose runs are all among `runs`.
-
-    While a comparison's runs are being replaced, any of them may be stale, so one suffices.
-    """
+    """Return a note for each unfinished sweep or comparison whose runs are all among `runs`."""
     given = {run.resolve() for run in runs}
     notes: list[str] = []
     for folder in sorted({run.parent for run in given}):
-        if (folder / REPLACING_FILE).is_file():
+        if (folder / _REPLACING_FILE).is_file():
             note = f"{UNFINISHED}: a call began to replace its final runs; repeat that call"
             notes.append(Note(note, NoteKind.UNFINISHED))
             continue
@@ -33,8 +37,7 @@ def unfinished_notes(runs: Iterable[Path]) -> list[str]:
         with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest.
             done, total = _count_cells(folder) if kind == "sweep" else _count_final_runs(folder)
             if done < total and given >= set(current_runs(folder)):
-                note = f"The {kind} is unfinished: it has {done} of {total} runs"
-                notes.append(note if kind == "sweep" else Note(note, NoteKind.UNFINISHED))
+                notes.append(unfinished_note(kind, done, total))
     return notes
 
 

@@ -17,7 +17,7 @@ from ...runs.naming import problem_key, without_replaced
 from ...runs.origins import origin_of
 from ...runs.run import Run
 from ...util.arguments import quoted
-from ...util.notices import Note, NoteKind, join_names
+from ...util.notices import join_names
 from ..ranking.results import Comparison
 from ..ranking.table import TablePart
 from ..rows.entries import Entry
@@ -25,11 +25,9 @@ from ..rows.settings import BATCH_SIZE
 from ..sweeps.row import SEED, swept_values
 from ..sweeps.rows import Rows
 from .compare_runs import compare_runs
-from .comparison_files import listed_runs
 from .directories import directory_kind
 from .rankings import Ranking, rankings
 from .sweep_files import load_sweep
-from .unfinished import unfinished_notes
 
 Where = Mapping[str, object]
 """One value, or a list of values, for "method" or for a swept or varied setting."""
@@ -119,12 +117,9 @@ def _load(results: Any) -> Rows | Comparison:
             f"where needs one sweep or comparison, or its directory, but got {what}; to join other "
             "results into a comparison, call compare_runs(results, varying=[...])"
         )
-    with suppress(ValueError):  # It is a comparison, or a sweep that has only some runs so far.
+    if directory_kind(results) == "sweep":
         return load_sweep(results)
-    whole = compare_runs(results, varying=[SEED])
-    texts = unfinished_notes(listed_runs(Path(results)))
-    notes: list[str] = [Note(text, NoteKind.UNFINISHED) for text in texts]
-    return replace(whole, notes=notes, experiment=held_experiment(whole))
+    return compare_runs(results, varying=[SEED])
 
 
 def _part_of_comparison(

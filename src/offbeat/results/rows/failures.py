@@ -42,12 +42,6 @@ def cell_failure_notes(cells: Sequence[tuple[str, str | None]]) -> list[str]:
     return notes
 
 
-def has_only_exceptions(entry: Entry) -> bool:
-    """Return whether every trial and final run raised, so that none of them will be reused."""
-    errors = [attempt.error for attempt in (*entry.trials, *entry.runs)] or [entry.error]
-    return all(failure_of(error).is_exception for error in errors)
-
-
 def every_run_raised(entries: Sequence[Entry]) -> bool:
     """Return whether every final run raised, or every trial of a row without final runs."""
     errors: list[str | None] = []

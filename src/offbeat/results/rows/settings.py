@@ -82,11 +82,8 @@ def build_candidates(
     varying: Varying,
     *,
     one_machine: bool,
-    saved: Mapping[str, Any] = {},
 ) -> dict[str, Candidate]:
     """Return every method with every combination of the varied settings, by a unique name.
-
-    The rows of the `saved` manifest keep their names.
 
     Raises:
         ValueError: if a setting cannot be varied, or its values are invalid.
@@ -102,10 +99,9 @@ def build_candidates(
             if not hasattr(values, "__len__"):
                 raise ValueError(f"the values of {name} are {quoted(values)}; pass a list")
         shared = {name: v for name, v in varying.items() if not name.startswith("method.")}
-        rows = [*saved.get("methods", ()), *(row["name"] for row in saved.get("rows", ()))]
         variants = [
             Variant(texts, replaced(experiment, dict(settings)))
-            for settings, texts in _combinations(shared, rows)
+            for settings, texts in _combinations(shared)
         ]
         varying = with_method_settings(
             variants, {n: varying[n] for n in varying if n not in shared}
@@ -141,16 +137,10 @@ def with_method_settings(
     ]
 
 
-def _combinations(
-    values: Mapping[str, Sequence[Any]], saved_rows: Sequence[str] = ()
-) -> list[tuple[Settings, dict[str, str]]]:
+def _combinations(values: Mapping[str, Sequence[Any]]) -> list[tuple[Settings, dict[str, str]]]:
     """Return each combination of the values, and the same as text."""
-
-    def is_saved(text: str) -> bool:
-        return any(re.search(rf"{re.escape(text)}(?![\w(])", row) for row in saved_rows)
-
     shown = ([hide_named(name, value) for value in values[name]] for name in values)
-    names = [value_names(listed, is_saved) for listed in shown]
+    names = [value_names(listed) for listed in shown]
     for name, texts in zip(values, names, strict=True):
         _require_distinct(name, texts)
     rows = zip(product(*values.values()), product(*names), strict=True)

@@ -9,7 +9,7 @@ import re
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from ...experiments.metrics import advice_on_missing, available_metrics, higher_is_better
 from ...runs.curves import (
@@ -55,6 +55,13 @@ METRIC_MODES: dict[str, Mode] = {
     "worst_worker_accuracy": "max",
 }
 """The metrics whose direction of improvement is known."""
+
+
+class Curve(NamedTuple):
+    """What a trial saves of its run."""
+
+    metrics: list[Metrics]
+    error: str | None
 
 
 class MissingMetric(ValueError):
@@ -141,7 +148,7 @@ class Target:
             return f"{self.threshold} {name}"
         return f"{name} {self.threshold}"
 
-    def first(self, run: Run) -> Metrics | None:
+    def first(self, run: Run | Curve) -> Metrics | None:
         """Return the first evaluation from which the run holds the target, or None.
 
         It must hold for three evaluations in a row, or until a run without an error ends.
@@ -184,7 +191,7 @@ class Target:
                 f"{advice_on_missing(self.metric, names)}"
             )
 
-    def _scores(self, run: Run) -> tuple[list[Metrics], list[float]]:
+    def _scores(self, run: Run | Curve) -> tuple[list[Metrics], list[float]]:
         """Return the evaluations that have the metric, and its values with higher being better."""
         rows = [row for row in run.metrics if not math.isnan(row.get(self.metric))]
         scores = [self.sign * row.get(self.metric) for row in rows]

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from ...grid.storage import CELLS_FOLDER
 from ...runs.curves import metric_label
-from ...runs.files import read_metrics
 from ...runs.outcome import ACCURACY_REACHED, BARELY_TRAINED
 from ..ranking.design import Design, Outcome, Variant, evaluation_spacing
 from .pivot import recorded_metrics
@@ -50,5 +48,5 @@ def _cell_spacing(sweep: Rows, cell: str) -> dict[str, float]:
     """Like `evaluation_spacing`, if the cell was saved."""
     if not isinstance(sweep.runs, SweepRuns):
         return {}
-    path = sweep.runs.directory / CELLS_FOLDER / cell / "metrics.csv"
-    return evaluation_spacing(read_metrics(path)) if path.is_file() else {}
+    curve = sweep.runs.of_cells([cell]).curves().get(cell)
+    return evaluation_spacing(curve) if curve else {}

@@ -51,6 +51,7 @@ class Display(Layout):
         training: sentences on the optimizer, batch size and schedule.
         time_to_stop: if the budget stops at an accuracy, what ranks: "seconds" or "epoch".
         works: what the gradients of each simulated cell compute. Real times include that work.
+        unfinished: the note on missing runs, if there are any.
     """
 
     split: str = ""
@@ -61,6 +62,7 @@ class Display(Layout):
     stops_at_loss: bool = False
     time_to_stop: str | None = None
     works: Mapping[str, Work] = field(default_factory=dict[str, Work])
+    unfinished: str = ""
 
     @property
     def link_notes(self) -> list[str]:
@@ -207,7 +209,7 @@ class Display(Layout):
             caption=self._caption(
                 table.groups.values(), metrics, spread if kind == "paired" else _DEVIATION
             ),
-        )
+        ).marked(self.unfinished and "unfinished")
 
     def heatmap(self, metrics: Sequence[str], x: str | None, y: str | None) -> Chart:
         """Return a metric over two settings, by default numeric, with panels for the other ones."""
@@ -256,7 +258,7 @@ class Display(Layout):
             value=self.quantity(metric),
             title=f"Final {self.quantity(metric)}",
             caption=caption,
-        )
+        ).marked(self.unfinished and "unfinished")
 
     def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
         return panels_of(self.rows, metric, self.quantity(metric), pivots, self.points)

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from ...charts.summary import Summary
 from ...experiments.description import describe_saved
 from ...experiments.metrics import COLUMNS, GAP, PENALTY
+from ...migrations.kinds import read_error, read_notes
 from ...runs.batch_losses import Start, start_of
 from ...runs.curves import budget_miss
 from ...runs.files import read_cell_run, read_metrics, read_state_names
@@ -146,6 +147,25 @@ def row_fields(run: Run) -> dict[str, Any]:
         "shortfall": miss.label if (miss := budget_miss(run)) else "",
         "notes": other_notes(run),
     }
+
+
+def saved_row(cell: str, values: Mapping[str, str], stored: Mapping[str, Any]) -> Row:
+    """Return the row of a cell whose result file has these contents."""
+    measured, extra, others = (
+        {name: math.nan if value is None else value for name, value in part.items()}
+        for part in (stored["measured"], stored.get("extra", {}), stored.get("others", {}))
+    )
+    row = Row(
+        cell=cell,
+        values=values,
+        error=read_error(stored),
+        extra=extra,
+        others=others,
+        stop=stored.get("stop", ""),
+        shortfall=stored.get("shortfall", ""),
+        notes=tuple(read_notes(stored)),
+    )
+    return replace(row, **measured)
 
 
 def _times_of(run: Run) -> dict[str, float]:

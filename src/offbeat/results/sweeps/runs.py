@@ -15,6 +15,8 @@ import cloudpickle
 from ...experiments.experiment import Experiment
 from ...experiments.metrics import Metrics
 from ...experiments.model_state import unsavable_entry
+from ...grid.key import read_key
+from ...grid.store import saved_keys
 from ...runs.files import read_cell_run, read_metrics
 from ...runs.origins import Origin, set_origin
 from ...runs.run import Run, load_run, load_run_of
@@ -53,13 +55,16 @@ class SweepRuns(Sequence[Run]):
             weakref.finalize(self, shutil.rmtree, self.directory, ignore_errors=True)
         self.folders: list[Path] = []
         self._experiments: dict[Path, Experiment | None] = {}
+        self._digests: dict[Path, str] = {}
+        """Those of their keys, since a later call may put another run into a folder."""
         self._whole: SweepRuns | None = None  # Keeps the temporary directory of a part alive.
 
-    def add(self, folder: Path, experiment: Experiment | None) -> None:
-        """Append the run in a cell's folder, if it has one."""
-        if (folder / "run.json").is_file():
+    def add(self, folder: Path, experiment: Experiment | None, found: Path | None = None) -> None:
+        """Append the run of a cell's folder, if it has one. It may be `found` elsewhere."""
+        if ((found or folder) / "run.json").is_file():
             self.folders.append(folder.absolute())
             self._experiments[folder.absolute()] = experiment
+            self._digests[folder.absolute()] = read_key(found or folder).get("digest", "")
 
     def of_cells(self, names: Iterable[str]) -> SweepRuns:
         """Return the runs of these cells, in this order."""
@@ -68,6 +73,7 @@ class SweepRuns(Sequence[Run]):
         part.folders = [by_name[name] for name in names if name in by_name]
         part.is_temporary, part._experiments = self.is_temporary, self._experiments
         part._whole, part.origins = self, self.origins
+        part._digests = self._digests
         return part
 
     def __len__(self) -> int:
@@ -77,11 +83,11 @@ class SweepRuns(Sequence[Run]):
         if isinstance(index, slice):
             return [self[k] for k in range(len(self))[index]]
         folder = self._existing(self.folders[index])
-        experiment = self._experiments.get(folder)
+        experiment = self._experiments.get(self.folders[index])
         run = load_run(folder) if experiment is None else load_run_of(experiment, folder)
         if self.is_temporary and (folder / _BUFFERS_FILE).exists():
             run.buffers = pickle.loads((folder / _BUFFERS_FILE).read_bytes())
-        set_origin(run, self.origins.get(folder.name))
+        set_origin(run, self.origins.get(self.folders[index].name))
         return run
 
     def curves(self) -> dict[str, list[Metrics]]:
@@ -89,12 +95,19 @@ class SweepRuns(Sequence[Run]):
         return {folder.name: _read_curve(self._existing(folder)) for folder in self.folders}
 
     def _existing(self, folder: Path) -> Path:
+        """Return where the run of a cell's folder is now."""
         if self.is_temporary and not folder.exists():
             raise ValueError(
                 "this sweep's runs were deleted, since it was light or this is a copy of its "
                 "result; to keep them, pass directory= and light=False to run_sweep"
             )
-        return folder
+        digest = self._digests.get(folder, "")
+        if self.is_temporary or read_key(folder).get("digest", "") == digest:
+            return folder
+        for place, key in saved_keys(folder.parents[1]):
+            if key["digest"] == digest:
+                return place
+        raise ValueError(f"{folder} no longer has the run of this sweep; repeat its call")
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_experiments": {}}  # A problem may be large, or hold a lambda.

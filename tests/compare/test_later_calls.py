@@ -1,16 +1,14 @@
-"""A comparison in a directory grows and shrinks, and never repeats or loses finished work."""
+"""Later calls in a comparison's directory equal fresh ones, and never repeat or lose a run."""
 
 import dataclasses
 import random
 import re
 import shutil
-from collections import Counter
 from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
-import yaml
 from torch.utils.data import TensorDataset
 
 import offbeat
@@ -19,7 +17,6 @@ from offbeat.grid import tasks
 from offbeat.methods import SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
 from offbeat.results.reading.rankings import rankings
-from offbeat.results.reading.sources import find_runs
 from tests.support.comparisons import interrupt_after, models
 from tests.support.comparisons import trained as trained
 from tests.support.failures import raised
@@ -49,96 +46,75 @@ def files(pattern="**/*.*", directory="out"):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "tune", "rates"), [(0, "race", None), (2, "grid", [0.001, 0.01]), (1, "grid", None)]
-)
-def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(
-    seed, tune, rates, trained, capsys
-):
+@pytest.mark.parametrize("seed", range(3))
+def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, trained):
     rng = random.Random(seed)
 
     def some(values):
         return rng.sample(values, rng.randint(1, 2))
 
     def draw():
+        methods = some([AsyncSGD(), AllReduceSGD(), LocalSGD(local_steps=2)])
         return {
-            "methods": some([AsyncSGD(), AllReduceSGD(), LocalSGD(local_steps=2)]),
+            "methods": dict(zip(rng.sample("abc", 2), methods, strict=False)),
             "seeds": some([0, 1, 2]),
-            "varying": {"delay": some([0, 1, 2])},
-            "one_machine": rng.random() < 0.3,
+            "varying": rng.choice([None, {"delay": some([0, 1])}]),
+            "budget": Budget(samples=rng.choice([16, 32])),
+            "tune": rng.choice(["race", "grid"]),
+            "rates": [0.01, *some([0.003, 0.03, 0.1])],
+            "target": rng.choice(["loss=0.5", "loss=99"]),
+            "tune_for": rng.choice(["final", "time"]),
         }
 
-    # The default grid starts too low, so that `extend` changes its selection.
-    call = draw() | {"tune": tune, "tuning_seeds": [7, 8][: 1 + (tune == "race")], "rates": rates}
-    call["optimizer"] = partial(torch.optim.SGD, lr=1e-4)
-    finished, replaced = None, 0
-    extends = [None] * 6 if rates else [0, 1, None, 2, None]
-    for step, extend in enumerate(extends):
-        call |= some(list(draw().items()))
-        call |= {} if extend is None else {"extend": extend}  # A fresh call needs the last one.
-        if rates:
-            selected = {
-                offbeat.load_run(path.parent).description.learning_rate
-                for path in Path("out").glob("*/run.json")
-            }
-            call["rates"] = [*selected, *some([0.0003, 0.003, 0.02 * (step + 1)])]
-        progress = interrupt_after(rng.randrange(6 if rates else 20))
-        progress = progress if step % 2 == (0 if rates else 1) else None
-        result = compare(**call | {"extend": extend}, progress=progress)
+    call = draw() | {"tuning_seeds": [7]}
+    for step in range(7):
+        call |= rng.sample(list(draw().items()), 3)
+        progress = interrupt_after(rng.randrange(8)) if step % 3 == 1 else None
+        result = compare(**call, progress=progress)
         count = len(trained)
-        replaced += sum(map(int, re.findall(r"replacing (\d+)", capsys.readouterr().err)))
+        expected = models(compare(**call, directory=f"fresh-{step}"))
+        del trained[count:]
+        assert models(result).items() <= expected.items()
+        if result.runs:
+            assert models(offbeat.compare_runs("out")) == models(result)
         if not result.interrupted:
-            finished = f"fresh-{step}"
-            expected = models(compare(**call, directory=finished))
             assert models(result) == expected
-            del trained[count:]
-        if finished and not (
-            result.interrupted and "unfinished" in str(offbeat.compare_runs("out"))
-        ):
-            assert models(offbeat.compare_runs("out")) == expected
-            assert files("*.csv") == files("*.csv", finished)
-            assert [p.name for p in find_runs(["out"])] == [p.name for p in find_runs([finished])]
-        finals = sum("validation" not in text for text in trained)
-        assert finals - replaced <= len(files("*/run.json")) <= finals
-    assert replaced
-    repeated = list((Counter(trained) - Counter(set(trained))).elements())
-    assert len(repeated) <= replaced
-    assert not any("validation" in text for text in repeated)
+            assert files("*.csv") == files("*.csv", f"fresh-{step}")
+        assert len(set(trained)) == len(trained)
 
 
-def test_a_change_that_would_reuse_stale_work_is_refused_before_anything_is_written():
-    first = {"methods": {"a": LocalSGD(), "b": LocalSGD(local_steps=2)}, "tuning_seeds": [7]}
-    compare(**first)
-    compare(methods={"a": LocalSGD()})
+def test_bad_input_is_refused_before_anything_is_written():
+    compare(tuning_seeds=[7])
     before = files()
     for change, message in [
-        (
-            {"methods": {"b": LocalSGD(local_steps=3)}},
-            "local_steps was 2 and is now 3 in the row b",
-        ),
-        ({"methods": {"c": AsyncSGD()}, "budget": Budget(samples=32)}, "samples was 16"),
-        ({"methods": {"B": AsyncSGD()}}, "already in use"),
-        ({"methods": {"a seed 1": AsyncSGD()}}, "already in use"),
         ({"methods": {"a b": LocalSGD(), "a-b": AsyncSGD()}}, "already in use"),
-        ({"rates": [0.02, 1]}, "rates is now .* pass rates that include 0.1, or"),
-        ({"over": {"optimizer.momentum": [0, 0.5]}}, "over was"),
-        ({"tune": "optuna"}, "tune was grid"),
-        ({"target": "loss"}, "target was .* compare_runs"),
-        ({"target": "loss=1", "tune_for": "time"}, "tune_for was final"),
+        ({"methods": {"displaced": AsyncSGD()}}, "already in use"),
         ({"seeds": 5}, "seeds is 5; list"),
-        ({"varying": {"optimizer": [lambda params, lr: None]}}, "did not vary optimizer"),
         ({"varying": {("delay", "clip_norm"): [(0, 1)]}}, "use run_sweep"),
         ({"over": {("optimizer.momentum", "optimizer.dampening"): [(0, 0)]}}, "use run_sweep"),
-        ({"tuning_seeds": [8]}, r"tuning_seeds was \[7\].*omit"),
-        ({"tuning_seeds": None, "seeds": [7]}, "seed 7 is in both"),
+        ({"seeds": [7]}, "seed 7 is in both"),
         *(({"tuning_seeds": bad}, "list distinct") for bad in (3, [], [7, 7], [-1])),
         ({"tuning_seeds": "7"}, "is the text '7'; pass a list of numbers"),
         ({"tuning_seeds": [0.5]}, "tuning_seeds is 0.5; pass an integer"),
+        ({"checkpoint": 0}, "must be positive"),
+        ({"checkpoint": "60"}, "a number of seconds"),
         ({"directory": "."}, "not empty"),
     ]:
         with pytest.raises(ValueError, match=message):
-            compare(**first | change)
+            compare(**change)
     assert files() == before
+
+
+def test_rows_that_swap_or_share_their_methods_keep_the_right_runs(trained):
+    one, other = AsyncSGD(), LocalSGD(local_steps=2)
+    first = list(models(compare(methods={"a": one, "b": other})).values())
+    trained.clear()
+    for methods in ({"a": other, "b": one}, {"A": one, "a seed 0": one, "b": other}, {"c": other}):
+        expected = [first[method is other] for method in methods.values()]
+        for result in (compare(methods=methods), offbeat.compare_runs("out")):
+            assert list(result.runs) == list(methods)
+            assert list(models(result).values()) == expected
+    assert not trained
 
 
 @pytest.mark.parametrize(
@@ -152,10 +128,8 @@ def test_a_change_that_would_reuse_stale_work_is_refused_before_anything_is_writ
 def test_a_comparison_gains_a_setting_and_the_first_call_repeats(varying, search, trained):
     call = partial(compare, methods={"mine": LocalSGD(local_steps=2)}, **search)
     first = call()
-    before = files("*/model.safetensors")
     grown = call(varying=varying)
     saved = str(offbeat.compare_runs("out"))
-    assert before.items() < files("*/model.safetensors").items()
     assert str(call()) == str(first)
     assert len(offbeat.compare_runs("out").entries) == len(first.entries)
     count = len(trained)
@@ -183,19 +157,6 @@ def test_a_comparison_with_tuned_values_gains_and_loses_a_setting(trained):
     )
 
 
-def test_other_rates_must_include_each_rows_latest_selection(trained):
-    both = {"methods": [AsyncSGD(), AllReduceSGD()], "seeds": [0, 1]}
-    compare(**both, rates=[0.001, 0.003], tuning_seeds=[7])
-    with pytest.raises(RuntimeError):  # Killed after it has replaced one of two runs.
-        compare(rates=[0.003, 0.03], seeds=[0, 1], progress=interrupt_after(2, RuntimeError))
-    for rates in ([0.001, 0.003], [0.01, 0.03], None):
-        with pytest.raises(ValueError, match=r"pass rates that include 0.003, 0.03, or"):
-            compare(**both, rates=rates)
-    trained.clear()
-    assert compare(rates=[0.01, 0.03]).entries[0].rate == 0.03
-    assert len(trained) == 1
-
-
 def test_other_rates_do_not_hide_an_edited_optimizer():
     def with_momentum(momentum):
         return lambda params, lr: torch.optim.SGD(params, lr=lr, momentum=momentum)
@@ -204,29 +165,6 @@ def test_other_rates_do_not_hide_an_edited_optimizer():
         compare(optimizer=with_momentum(0.5), rates=rates, tuning_seeds=[7])
     with pytest.raises(ValueError, match="from before"):
         compare(optimizer=with_momentum(0.9), rates=[0.0001, 0.01])
-
-
-def as_in_earlier_releases():
-    path = Path("out/comparison.yaml")
-    manifest = yaml.safe_load(path.read_text())
-    for key in ("format", "config_format", "rows", "varying", "tuning_seeds", "sampler_seed"):
-        del manifest[key]
-    path.write_text(yaml.safe_dump(manifest | {"methods": sorted(manifest["methods"])}))
-    for config in Path("out").rglob("experiment.yaml"):
-        config.write_bytes(config.read_bytes().replace(b"format: 4", b"format: 1"))
-
-
-def test_rows_cannot_change_if_a_saved_one_would_get_another_grid():
-    # An optimizer without one of these settings gets a finer grid, if another has both.
-    over = {"optimizer.momentum": [0, 0.5], "optimizer.eps": [1e-8, 1e-4]}
-    optimizers = [torch.optim.SGD, torch.optim.Adam, torch.optim.RMSprop]
-    compare(over=over, extend=0, varying={"optimizer": optimizers[:2]})
-    message = r"rates of AsyncSGD, SGD were \[0.01, 0.1\] and are now"
-    with pytest.raises(ValueError, match=message):
-        compare(over=over, extend=0, varying={"optimizer": optimizers})
-    as_in_earlier_releases()
-    with pytest.raises(ValueError, match=message):
-        compare(over=over, extend=0, varying={"optimizer": optimizers})
 
 
 def test_a_directory_keeps_its_tuning_and_says_how_to_repeat_it(trained, capsys):
@@ -258,17 +196,13 @@ def test_another_optimizer_brings_its_own_default_grid(trained):
     grown = compare(**options, varying={"optimizer": optimizers})
     assert grown.rates[0] == 0.0003
     assert len(trained) == sum(len(entry.trials) + 1 for entry in grown.entries)
-    with pytest.raises(ValueError, match="pass rates that include"):
-        compare(**options | {"rates": [0.01, 0.03]}, varying={"optimizer": optimizers[1:]})
 
 
-def test_an_interrupted_first_call_has_no_effect_yet_and_keeps_its_optimizer():
+def test_an_interrupted_first_call_has_no_effect_yet():
     options = {"rates": None, "extend": 0, "progress": interrupt_after(0)}
     unfinished = compare(**options, methods=[AsyncSGD(), LocalSGD()])
     with pytest.raises(ValueError, match="no run has a result; finish"):
         offbeat.effect(unfinished, "method")
-    with pytest.raises(ValueError, match="their default follows the optimizer"):
-        compare(**options, optimizer=torch.optim.Adam)
 
 
 LOW_RATES = {"rates": [1e-4, 1e-3], "seeds": [0, 1], "tuning_seeds": [7]}
@@ -282,25 +216,46 @@ def assert_every_reader_says_unfinished():
         assert "unfinished" in rankings(source)[0].table.table().note
 
 
-@pytest.mark.slow
-def test_replacing_runs_is_announced_and_unfinished_until_a_call_completes_it(capsys):
-    options = LOW_RATES | {"methods": [AsyncSGD(), AllReduceSGD()]}
-    compare(**options)
-    with pytest.raises(SystemExit):  # Like a kill, this writes no tables.
-        compare(**options, extend=1, progress=interrupt_after(6, SystemExit))
-    notice = "replacing 2 final runs of AsyncSGD: optimizer.lr was 0.001 and is now 0.01"
-    assert notice in capsys.readouterr().err
-    assert_every_reader_says_unfinished()
-    with pytest.raises(ValueError, match="unfinished"):
-        offbeat.effect("out", "method")
-    compare(**options, progress=interrupt_after(6))
-    assert "interrupted" in Path("out/comparison.csv").read_text()
-    assert [entry.rate for entry in compare(**options).entries] == [0.01, 0.01]
-    assert "pass extend=1" in capsys.readouterr().err
+def test_a_call_can_be_read_at_every_moment_and_ranks_no_row_that_is_being_tuned(capsys):
+    first = models(compare(**LOW_RATES))
+    seen = []
+
+    def read(_):
+        result = offbeat.compare_runs("out")
+        seen.append(len(models(result)))
+        assert models(result).items() >= first.items()
+        if seen[-1] < 4:
+            assert_every_reader_says_unfinished()
+            assert f"it has {seen[-1]} of 4 runs" in result.answer
+        if seen[-1] == 2:
+            assert list(result.runs) == ["AsyncSGD"]
+            assert "new" not in result.answer.partition("unfinished")[0]
+        else:
+            assert [(e.label, len(e.trials)) for e in result.entries] == [
+                ("AsyncSGD", 2),
+                ("new", 2),
+            ]
+
+    # The second row had these names in the meantime.
+    compare(**LOW_RATES, methods={"new": LocalSGD()}, budget=Budget(samples=32))
+    capsys.readouterr()
+    compare(**LOW_RATES, methods={"AsyncSGD": AsyncSGD(), "new": AllReduceSGD()}, progress=read)
+    assert sorted(set(seen)) == [2, 3, 4]
+    cost = "compare: 4 runs saved, 4 to train (since the last call, budget.samples was 32 and is"
+    assert cost in capsys.readouterr().err
     assert not offbeat.compare_runs("out").notes
-    shutil.rmtree("out/AsyncSGD-seed-1")
+    shutil.rmtree("out/new-seed-1")
     assert_every_reader_says_unfinished()
     assert "it has 3 of 4 runs" in str(offbeat.analyze("out", measures="eigenvalues"))
+
+
+@pytest.mark.parametrize("search", [{}, {"tune": "walk"}, {"early_stopping": True}])
+def test_a_call_trains_no_more_runs_than_it_has_said(search, trained, capsys):
+    compare(rates=None, optimizer=partial(torch.optim.SGD, lr=1e-6), extend=2, **search)
+    said = re.search(
+        r"0 runs saved, about (\d+) to train, and at most (\d+)", capsys.readouterr().err
+    )
+    assert int(said[1]) / 2 < len(trained) <= int(said[2])
 
 
 def raise_in(patch, applies):
@@ -319,9 +274,7 @@ def raise_in(patch, applies):
     patch.setattr(tasks, "simulate_group", failing)
 
 
-def test_trials_that_raised_are_in_the_tables_and_a_retry_announces_its_selection(
-    monkeypatch, capsys
-):
+def test_trials_that_raised_are_in_the_tables_and_train_again(monkeypatch):
     with monkeypatch.context() as patch:
         raise_in(patch, lambda experiment: experiment.optimizer.keywords["lr"] == 1e-3)
         result = compare(**LOW_RATES)
@@ -329,74 +282,41 @@ def test_trials_that_raised_are_in_the_tables_and_a_retry_announces_its_selectio
     for text in (result.table().note, table.read_text()):
         assert "AsyncSGD: 1 of 2 trials raised an exception" in text
         assert text.count("Optimizer: SGD. Batch size per worker: 4. Schedule: Constant.") == 1
-    before = files("Async*/*")
-    raise_in(monkeypatch, lambda experiment: experiment.evaluate_on == "test")
-    compare(**LOW_RATES)
-    assert "optimizer.lr was 0.0001 and is now 0.001" in capsys.readouterr().err
-    assert files("Async*/*") == before
-    assert_every_reader_says_unfinished()
+    assert compare(**LOW_RATES).entries[0].rate == 1e-3
 
 
-def test_a_folder_without_a_run_is_never_deleted(trained, capsys):
+def test_files_of_the_user_are_never_deleted(trained):
     def mine(name):
-        Path("out", name).mkdir()
-        Path("out", name, "metrics.csv").write_text("mine")
+        Path("out", name).mkdir(exist_ok=True)
+        Path("out", name, "notes.txt").write_text(name)
 
-    compare(tuning_seeds=[7], progress=interrupt_after(0))
+    compare(tuning_seeds=[7])
     mine("AsyncSGD")
     mine("AsyncSGD-seed-1")
-    for seeds in ([0], [0], [0, 1], [1]):
+    for seeds in ([0, 1], [1], [0]):
         assert models(compare(seeds=seeds)) == models(offbeat.compare_runs("out"))
     assert len(trained) == 2 + 2
-    kept = {path.parent for path, content in files().items() if content == b"mine"}
-    assert kept == {Path("AsyncSGD"), Path("AsyncSGD-seed-1/earlier/1")}
-    assert capsys.readouterr().err.count("moved the earlier") == 1
+    assert files("**/notes.txt") == {
+        Path("AsyncSGD/notes.txt"): b"AsyncSGD",
+        Path("earlier/1/AsyncSGD-seed-1/notes.txt"): b"AsyncSGD-seed-1",
+    }
 
 
-def test_final_runs_that_other_rates_replace_are_kept_together(capsys):
-    first = compare(tune="grid", rates=[0.001], seeds=[0, 1])
-    Path("out/AsyncSGD-seed-0/notes.md").write_text("mine", encoding="utf-8")
-    second = compare(tune="grid", rates=[0.001, 0.01], seeds=[0, 1])
-    assert capsys.readouterr().err.count(str(Path("out/earlier/1"))) == 1
-    assert models(offbeat.compare_runs("out/earlier/1")) == models(first) != models(second)
-    assert models(offbeat.compare_runs("out")) == models(second)
-    assert [*Path("out").rglob("earlier/*")] == [Path("out/earlier/1")]
-    assert Path("out/AsyncSGD-seed-0/notes.md").exists()
+def test_a_final_run_that_was_trained_further_is_not_taken_for_the_original(trained):
+    first = compare(tuning_seeds=[7])
+    longer = dataclasses.replace(first.tuned_experiment(), budget=Budget(samples=32))
+    offbeat.simulate(longer, directory="out/AsyncSGD")
+    assert models(compare()) == models(first)
+    assert offbeat.load_run("out/displaced/AsyncSGD-1").metrics[-1].samples == 32
 
 
-def test_a_call_names_what_it_omits_and_one_that_only_raised_hides_nothing(monkeypatch, capsys):
-    first = compare(methods=[AsyncSGD(), LocalSGD()], tune="none")
-    assert "leaves out" not in capsys.readouterr().err
-    raise_in(monkeypatch, lambda _: True)
-    compare(seeds=[3], tune="none")
-    said = capsys.readouterr().err
-    assert "leaves out seed 0 and the row LocalSGD, whose runs stay in out" in said
-    assert "out still shows its earlier result" in said
-    assert models(offbeat.compare_runs("out")) == models(first)
-
-
-class OwnData(offbeat.problems.Supervised):
-    def data(self):
-        return super().data()
-
-
-@pytest.mark.parametrize("kind", [offbeat.problems.Supervised, OwnData])
-def test_a_split_is_recorded_once_and_an_earlier_directory_warns_of_batch_norm(kind, capsys):
-    tensors = torch.eye(20), torch.ones(20, 1)
-    data = (TensorDataset if kind is OwnData else offbeat.problems.Split)(*tensors)
-    problem = kind(
-        model_factory=partial(torch.nn.Linear, 20, 1),
-        train=data,
-        test=data,
-        loss_function=torch.nn.functional.mse_loss,
-        batch_size=4,
-    )
-    compare(problem=problem, tune="none")
-    path = Path("out/comparison.yaml")
-    path.write_text(path.read_text().replace(f"offbeat: {offbeat.__version__}", "offbeat: 0.11.0"))
-    compare(problem=problem, tune="none", one_machine=True)
-    assert "if your model has batch norm" in capsys.readouterr().err
-    assert path.read_text().count("model_factory") == 1
+def test_a_longer_budget_takes_the_tuning_of_its_own_directory(trained):
+    first = compare(tuning_seeds=[7])
+    for _ in range(2):
+        longer = compare(rates=None, tuned="out", budget=Budget(samples=32))
+    assert longer.entries[0].rate == first.entries[0].rate
+    assert models(compare()) == models(first)
+    assert len(trained) == 3 + 1
 
 
 def test_a_new_method_that_only_raised_can_be_corrected_but_not_one_with_results():
@@ -417,27 +337,7 @@ def test_a_new_method_that_only_raised_can_be_corrected_but_not_one_with_results
         compare(methods=mine(2))
 
 
-def test_rows_of_an_earlier_release_are_checked_against_their_final_runs(trained):
-    methods = {"b": AsyncSGD(), "a": LocalSGD(local_steps=2)}
-    compare(methods=methods)
-    as_in_earlier_releases()
-    shutil.copytree("out", "partial", ignore=shutil.ignore_patterns("a"))
-    header, *lines = Path("out/grid.csv").read_text().splitlines()
-    Path(shutil.copytree("out", "sorted"), "grid.csv").write_text("\n".join([header, *lines[::-1]]))
-    trained.clear()
-    compare(methods=methods, directory="sorted")
-    compare(methods={"b": AsyncSGD()}, seeds=[0, 1])
-    assert len(trained) == 1
-    for directory in ("out", "partial"):
-        with pytest.raises(ValueError, match="local_steps was 2"):
-            compare(methods=methods | {"a": LocalSGD(local_steps=3)}, directory=directory)
-    with pytest.raises(ValueError, match="lacks the settings of a; first repeat it"):
-        compare(methods={"b": AsyncSGD()}, directory="partial")
-    compare(methods={"c": AllReduceSGD()} | methods, directory="partial")
-    assert len(trained) == 1 + 1 + 7
-
-
-def test_the_shell_refuses_an_edit_of_any_rows_file(project, monkeypatch, capsys):
+def test_the_shell_trains_the_row_of_an_edited_cluster_file_again(project, monkeypatch, capsys):
     monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
     line = "compare SGD --rates 0.1 --tuning_seeds 7 --varying cluster=a.yaml,b.yaml"
     Path("a.yaml").write_text("latency: 0.1")
@@ -445,8 +345,8 @@ def test_the_shell_refuses_an_edit_of_any_rows_file(project, monkeypatch, capsys
     assert command(line) == 0
     assert {path.name[-6:] for path in Path("out/trials").iterdir()} == {"seed=7"}
     Path("b.yaml").write_text("latency: 0.3")
-    assert command(f"{line} --num_seeds 2") == 2
-    assert "cluster.latency was 0.2 and is now 0.3" in capsys.readouterr().err
+    assert command(line) == 0
+    assert "4 runs saved, 4 to train" in capsys.readouterr().err
 
 
 def test_a_tuned_experiment_starts_a_sweep():
@@ -511,15 +411,6 @@ def test_a_sweep_names_functions_as_a_comparison_does():
     settings = {name: SHARED[name] for name in ("cluster", "budget", "plain")}
     (row,) = offbeat.run_sweep(AsyncSGD(), SHARED["problem"], {"optimizer": [adam]}, **settings)
     assert row.cell == "optimizer=adam"
-
-
-def test_an_earlier_release_with_addresses_in_its_rows_can_be_finished(monkeypatch):
-    options = {"rates": [0.1], "varying": {"optimizer": [adam]}}
-    with monkeypatch.context() as patch:
-        patch.setattr("offbeat.grid.value_names._has_address", lambda _: False)
-        compare(**options, progress=interrupt_after(0))
-    as_in_earlier_releases()
-    assert list(compare(**options).runs) == ["AsyncSGD"]
 
 
 def test_tuned_experiment_takes_the_bare_name_of_a_varied_function():
