@@ -198,7 +198,7 @@ def test_options_forwarded_to_remote_machines_omit_nodes_checkpoint_and_plots(tm
     (plain := tmp_path / "plain.yaml").write_text("threads: 1")
     options = ["--config", str(path), "--config", str(plain), "--plots", "--workers", "2"]
     forwarded = nodes_file._remote_options(read_arguments(parser, options))
-    files = ["--config={format: 3, seed: 3}", f"--config={plain}"]
+    files = ["--config={format: 4, seed: 3}", f"--config={plain}"]
     assert forwarded == [*files, "--tls=certificates", "--workers=2"]
 
 

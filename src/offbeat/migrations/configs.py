@@ -84,13 +84,13 @@ def _write_out_balancing(settings: Config) -> None:
     if isinstance(partition, dict) and partition.get("class_path") == _DIRICHLET:
         arguments = partition.get("init_args")
         if isinstance(arguments, dict) and arguments.get("balanced"):
-            arguments["in_turn"] = True
+            arguments.setdefault("in_turn", True)
 
 
 def _write_out_evaluation_rule(settings: Config) -> None:
     """Releases up to 0.21 evaluated all workers at one moment, whichever step each had reached."""
-    if is_saved(settings):
-        settings["evaluate_in_step"] = False
+    if is_saved(settings):  # The output of --print_config has no format, but has this setting.
+        settings.setdefault("evaluate_in_step", False)
 
 
 def _write_out_rules(settings: Config) -> None:
