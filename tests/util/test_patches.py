@@ -147,6 +147,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "simulator/user_state.py",  # Finds the cell of a closure's variable.
         "core/messages.py",
         "problems/stock/steps.py",  # Recognizes torchvision's own method, and declines if in doubt.
+        "problems/wrappers.py",  # Declines a `__getitem__` that could hide an error.
         "training/proof/trace.py",  # Observes the user's code, and fails if in doubt.
         "training/proof/operators.py",
         "training/proof/reach.py",

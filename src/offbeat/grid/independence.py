@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing, contextmanager, suppress
 
 import torch
+from torch.utils.data import ConcatDataset
 
 from ..experiments.experiment import Experiment
 from ..experiments.identity.digest import Digester
 from ..experiments.identity.inputs import distinct_parts
 from ..experiments.identity.reachable import keeping_generators
+from ..problems import Data, DatasetSplit
 from ..problems.own import is_own_problem
 from ..simulator.kept_variables import keeping_variables
 from ..training.determinism import deterministic_kernels
@@ -40,8 +42,9 @@ def require_independent_runs(experiments: Sequence[Experiment]) -> None:
 def _shared_state(experiment: Experiment) -> str | None:
     """Name the state by which one gradient changes the next, if there is any."""
     problem = experiment.problem
-    problem.data()  # Only the first call may draw from the user's generators.
+    data = problem.data()  # Only the first call may draw from the user's generators.
     with (
+        _keeping_datasets(data),
         _leaving_no_trace(experiment),
         closing(ExperimentSetup(experiment, examine=False)) as setup,
     ):
@@ -57,6 +60,33 @@ def _shared_state(experiment: Experiment) -> str | None:
         _gradient(setup)
         has_changed = Digester().digest(code, files=False) != before
         return "a global variable or a closure" if has_changed else None
+
+
+@contextmanager
+def _keeping_datasets(data: Data) -> Generator[None]:
+    """Undo what reading sets on a dataset, such as an open file, which no job could receive."""
+    splits = (data.train, data.validation, data.test)
+    datasets = _datasets_in([s.dataset for s in splits if isinstance(s, DatasetSplit)])
+    saved = [(vars(dataset), dict(vars(dataset))) for dataset in datasets]
+    try:
+        yield
+    finally:
+        for attributes, before in saved:
+            attributes.clear()
+            attributes.update(before)
+
+
+def _datasets_in(values: Iterable[object]) -> list[object]:
+    """Return the datasets among some values, and those that they wrap or concatenate."""
+    found: dict[int, object] = {}
+    pending = list(values)
+    while pending:
+        value = pending.pop()
+        is_dataset = hasattr(type(value), "__getitem__") and hasattr(value, "__dict__")
+        if is_dataset and id(value) not in found:
+            found[id(value)] = value
+            pending += value.datasets if isinstance(value, ConcatDataset) else vars(value).values()
+    return list(found.values())
 
 
 @contextmanager
