@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import cached_property
 
 from ..experiments.experiment import Experiment
-from ..experiments.identity.digest import Digester
+from ..experiments.identity.reachable import Reachable
 from ..methods.capabilities import is_built_in
 from ..tensors.fast_paths import is_user_factory
 from ..util.torch_private import has_global_step_hooks
@@ -35,10 +35,8 @@ class UserCode:
         experiment = self._experiment
         if is_user_factory(experiment.optimizer) or not is_built_in(experiment.method):
             return True
-        digester = Digester()
         parts = experiment.method, experiment.optimizer, experiment.schedule, experiment.cluster
-        digester.digest(parts, files=False)
-        return not digester.is_plain
+        return not Reachable(parts).is_plain
 
     def may_run(self) -> None:
         """Make each `cached` function compute again."""
