@@ -32,14 +32,15 @@ def build(folder):
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
 @pytest.mark.timeout(1800)
-def test_accelerator_cases_pass_on_the_stand_in_device(pytestconfig, tmp_path):
+@pytest.mark.parametrize(
+    "name", ["cases", "own_problems", "lanes", "losses", "stock_datasets", "jobs"]
+)
+def test_accelerator_cases_pass_on_the_stand_in_device(name, pytestconfig, tmp_path):
     cache, root = getattr(pytestconfig, "cache", None), pytestconfig.rootpath
     variables = {
         "OFFBEAT_STAND_IN": str(build(cache.mkdir("stand-in") if cache else tmp_path)),
         "PYTHONPATH": os.pathsep.join([str(root), *sys.path]),
     }
-    names = "cases.py", "own_problems.py", "lanes.py", "losses.py", "stock_datasets.py", "jobs.py"
-    files = [HERE / name for name in names]
-    command = [sys.executable, "-m", "pytest", *files, "--tb=short"]
+    command = [sys.executable, "-m", "pytest", HERE / f"{name}.py", "--tb=short"]
     command += ["-p", "no:cacheprovider", "--basetemp", tmp_path / "cases"]
     assert subprocess.call(command, cwd=root, env=os.environ | variables) == 0
