@@ -138,7 +138,10 @@ def autocast(program, run, folder):
         dtypes.update([outputs.dtype] if outputs.requires_grad else [])
         return models.loss_of(program)(outputs, targets)
 
-    problem = calls.problem_of(program, lambda: nn.Sequential(run.model(), models.Rounded()))
+    def factory():
+        return nn.Sequential(run.model(), models.Rounded()).train()
+
+    problem = calls.problem_of(program, factory)
     simulate(program, problem=dataclasses.replace(problem, loss_function=noting))
     assert dtypes == {torch.float32}, f"16-bit outputs: trained with {dtypes}"
 
