@@ -29,6 +29,7 @@ from ..tensors.parameters import trained_parameters
 from ..util.devices import using_threads
 from ..util.patches import replace
 from ..util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
+from .copied_layers import CopiedLayers
 from .determinism import plain_modes, seeded
 from .thread_checks import is_compiled
 from .validation import require_trainable
@@ -85,6 +86,7 @@ class Models:
         """A checksum of the model's `repr` by the version of PyTorch, on which that depends."""
         self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
         self._prebuilt = [] if self.are_copies else pair
+        self.copied_layers = CopiedLayers()
         first, second = ({t.data_ptr() for t in _mutable_tensors(module)} for module in pair)
         self._shared_memory = first & second
         """The addresses of the user's memory, as after `load_state_dict(assign=True)`."""
@@ -127,6 +129,8 @@ class Models:
                 if tensor.data_ptr() in self._shared_memory:
                     tensor.data = tensor.detach().clone()
             _copy_hooks(original, module)
+            if self.are_copies:
+                self.copied_layers.add(original, module)
             self._enter_training_mode(module)
             require_real(trained_parameters(module))
             require_same_dtype_and_device(trained_parameters(module))
