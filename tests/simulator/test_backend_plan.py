@@ -2,6 +2,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+import torch
 from torch import nn
 
 import offbeat
@@ -9,6 +10,7 @@ from offbeat.methods import AsyncSGD
 from offbeat.simulator.backend_plan import choose_backend
 from offbeat.testing import small_experiment
 from offbeat.training.experiment_setup import ExperimentSetup
+from offbeat.training.graphs.capture import has_graphs
 from tests.support.layers import PROBLEMS, TOKENS, around, case, embedding
 
 SPARSE = case(partial(embedding, sparse=True), TOKENS)
@@ -45,5 +47,11 @@ def test_graphs_on_the_cpu_give_the_serial_run_and_say_why(tmp_path):
     simulate = partial(offbeat.simulate, AsyncSGD(), case(around), **settings)
     run = simulate(evaluator="graph", directory=tmp_path)
     assert run.vector.equal(simulate(evaluator="serial").vector)
-    assert "evaluator: serial replaced graph, since graphs need a CUDA device" in run.notes
-    assert offbeat.load_run(tmp_path).reasons["evaluator"] == "graphs need a CUDA device"
+    assert "evaluator: serial replaced graph, since graphs need a CUDA device" in str(run.notes)
+    assert offbeat.load_run(tmp_path).reasons["evaluator"].startswith("graphs need a CUDA device")
+
+
+@pytest.mark.parametrize("allocator", ["native", "cudaMallocAsync"])
+def test_graphs_need_the_native_allocator(allocator, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_allocator_backend", lambda: allocator)
+    assert has_graphs(torch.device("cuda")) == (allocator == "native")

@@ -29,6 +29,9 @@ class NoGraph(Exception):
 
 
 def has_graphs(device: torch.device) -> bool:
+    # A simulation with graphs has aborted the process under the cudaMallocAsync allocator.
+    if device.type == "cuda" and torch.cuda.get_allocator_backend() != "native":
+        return False
     return hasattr(torch.get_device_module(device), "CUDAGraph")
 
 
