@@ -13,7 +13,7 @@ from offbeat.methods import SGD
 from offbeat.optim import LAMB
 from offbeat.tensors import flat_optimizer
 from offbeat.tensors.flat_optimizer import ParameterOptimizer
-from offbeat.tensors.parameters import Layout, PiecewiseVector
+from offbeat.tensors.parameters import Layout, PiecewiseVector, _elements_read_together
 from offbeat.testing import simulated, small_experiment
 
 shapes = st.lists(st.lists(st.integers(1, 6), max_size=3).map(tuple), min_size=1, max_size=8)
@@ -444,3 +444,10 @@ def test_an_optimizer_that_replaces_grad_gets_every_new_gradient(how):
     for value in (1.0, 10.0, 100.0):
         optimizer.step(torch.full((4,), value))
     assert x.tolist() == [-222.0] * 4
+
+
+def test_a_device_reads_the_bias_of_attention_four_elements_at_a_time():
+    attention = torch.nn.MultiheadAttention(64, 2, device="meta")
+    assert _elements_read_together(attention.in_proj_bias) == 4
+    assert _elements_read_together(attention.out_proj.bias) == 1
+    assert _elements_read_together(torch.zeros(192)) == 1

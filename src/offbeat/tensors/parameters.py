@@ -69,16 +69,23 @@ def with_own_storage(view: Tensor) -> Tensor:
     """Return a contiguous view as a tensor that begins its own storage, as a parameter does.
 
     `as_strided` and `view_as_complex` depend on that. The result shares the view's memory, except
-    on devices that cannot do so, and where a pair of its numbers would be a misaligned complex one.
+    on devices that cannot do so, and where a kernel would read it at a misaligned address.
     """
-    # A CPU only needs 16-byte numbers to be aligned.
-    needs_pairs = view.dtype is torch.float64 if view.is_cpu else view.shape[-1:] == (2,)
-    is_misaligned = needs_pairs and view.storage_offset() % 2 == 1
+    is_misaligned = view.storage_offset() % _elements_read_together(view) != 0
     if is_misaligned or not (view.is_cpu or view.is_cuda):
         return view.clone()
     start = view.storage_offset() * view.itemsize
     memory: Any = view.untyped_storage()[start : start + view.nbytes]
     return view.new_empty(0).set_(memory, 0, view.shape, view.stride())
+
+
+def _elements_read_together(view: Tensor) -> int:
+    """Return how many elements a kernel may load at once, without checking their alignment."""
+    if view.is_cpu:  # Only a complex number of 16 bytes must be aligned.
+        return 2 if view.dtype is torch.float64 else 1
+    if view.ndim == 1 and len(view) % 12 == 0:
+        return 4  # It may be the `in_proj_bias` of attention, whose fused inference does that.
+    return 2 if view.shape[-1:] == (2,) else 1
 
 
 def free_parameters(module: nn.Module) -> None:
