@@ -1,4 +1,4 @@
-"""Loss modules with CPU tensors on the stand-in device. `test_stand_in.py` runs these tests."""
+"""Losses and models with CPU tensors on the stand-in device. `test_stand_in.py` runs these."""
 
 from functools import partial
 
@@ -10,6 +10,7 @@ import offbeat
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Split, Supervised
 from tests.accelerators.stand_in import DEVICE
+from tests.support.edits import EDITS, with_one_model
 
 X = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
 DATA = Split(X, X[:, :3].argmax(1))
@@ -76,3 +77,10 @@ def test_a_callback_sees_and_edits_the_loss_as_on_the_cpu(kind):
         return run.vector.cpu(), seen
 
     torch.testing.assert_close(annealed(DEVICE), annealed("cpu"), rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("name", ["buffer", "new buffer", "frozen weight", "frozen statistics"])
+def test_an_edit_of_a_reused_model_reaches_its_copies_on_the_device(name):
+    run = with_one_model(EDITS[name], device=DEVICE)
+    expected = with_one_model(EDITS[name], evaluator="serial")
+    torch.testing.assert_close(run.vector.cpu(), expected.vector, atol=1e-4, rtol=1e-4)

@@ -63,29 +63,6 @@ def test_an_edit_of_the_model_lasts(body, evaluator, at):
     assert run.vector.dist(edited(amplify, -1, body).vector) > 1e-2
 
 
-@pytest.mark.parametrize("at", [0, 64])
-@pytest.mark.parametrize("body", [dense, convolutional])
-def test_an_edit_of_the_one_model_that_a_factory_returns_reaches_its_copies(body, at):
-    def train(factory, models):
-        def progress(row):
-            for model in models if row.samples == at else ():
-                amplify(model)
-
-        return simulate(replace(problem(), model_factory=factory), progress=progress)
-
-    def new():
-        with torch.random.fork_rng():
-            torch.manual_seed(0)
-            return Net(lambda net, x: x * (1 + net.last), body)
-
-    MODEL_CACHE.clear()
-    expected = train(lambda: MODEL_CACHE.setdefault(len(MODEL_CACHE), new()), MODEL_CACHE.values())
-    model = new()
-    run = train(lambda: model, [model])
-    assert_agree(run, expected)
-    assert run.metrics[-1].loss == pytest.approx(expected.metrics[-1].loss, rel=1e-4)
-
-
 def test_an_edit_reaches_the_threads_of_a_pool_without_a_proof():
     def habit(net, x):
         return x * (1 + net.last) * bool(random.Random(0).random())

@@ -37,7 +37,7 @@ MAX_BYTES = 64 << 20
 """A larger tensor or array is taken for data, and is not copied."""
 MAX_ITEMS = 10_000
 """The same for the items of a longer container. The container itself is still watched."""
-_HOOKS = [name for name in vars(nn.Module()) if name.endswith("_hooks") or "_hooks_" in name]
+HOOKS = [name for name in vars(nn.Module()) if name.endswith("_hooks") or "_hooks_" in name]
 _SHARED_PACKAGES = {*sys.stdlib_module_names, "torch", "numpy", "offbeat"} - {"__main__"}
 _PLAIN_BASES = {"object", "ABC", "Generic", "Protocol"}
 
@@ -192,7 +192,7 @@ class Baseline:
             place = self._others[path] = Slots(owner)
         else:
             return []
-        return [(f".{name}", value) for name, value in place.kept.items() if name not in _HOOKS]
+        return [(f".{name}", value) for name, value in place.kept.items() if name not in HOOKS]
 
     def _visit_module(self, path: str, module: nn.Module) -> list[tuple[str, Any]]:
         tensors = chain(module.named_parameters(recurse=False), module.named_buffers(recurse=False))
@@ -200,7 +200,7 @@ class Baseline:
             if id(tensor) not in self.paths:
                 self._name(f"{path}.{name}", tensor)
                 self._watch_member(f"{path}.{name}", tensor, module)
-        hooks = [vars(module)[name] for name in _HOOKS if vars(module).get(name) is not None]
+        hooks = [vars(module)[name] for name in HOOKS if vars(module).get(name) is not None]
         self._hooks += hooks
         functions = [function for each in hooks for function in each.values()]
         children = [(f".{name}", child) for name, child in module.named_children()]

@@ -2,47 +2,150 @@
 
 from __future__ import annotations
 
+import copy
 import weakref
-from typing import Any, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any, override
 
-from torch import nn
-from torch.utils.weak import WeakIdKeyDictionary
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import increment_version
 
-_OF_PYTORCH = frozenset(vars(nn.Module()))
-"""These include `training`, which a callback changes to evaluate the user's own instance."""
+from ..python_state.baseline import HOOKS, MODEL, Baseline
+from ..python_state.packing import Changes
+from ..python_state.places import is_dense
+from ..tensors.batch_norm import is_batch_norm
+from ..tensors.parameters import trained_parameters
+from ..util.errors import RunError
 
 
-class _Original(NamedTuple):
-    """A layer's attributes as its copies last got them, and those copies."""
+class _Editable(Baseline):
+    """Also watches what is not a worker's state: hooks, frozen weights and batch norm statistics.
 
-    attributes: dict[str, Any]
-    copies: list[weakref.ref[nn.Module]]
+    These tensors are watched by their versions, which a pass through batch norm leaves unchanged.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._weights: dict[str, tuple[int, int]] = {}
+        super().__init__({MODEL: model})
+
+    @override
+    def changes(self) -> Changes:
+        written = [p for p, stamp in self._weights.items() if _stamp(self.objects[p]) != stamp]
+        tensors = {(path, None): self.objects[path] for path in written + self.written_uncopied()}
+        return super().changes() | tensors
+
+    @override
+    def _without_hook_flags(self, changes: Changes) -> Changes:
+        return changes
+
+    @override
+    def _visit_module(self, path: str, module: nn.Module) -> list[tuple[str, Any]]:
+        for name in HOOKS:
+            if isinstance(hooks := vars(module).get(name), dict):
+                self._name(f"{path}.{name}", hooks)
+                self._watch_entries(f"{path}.{name}", hooks)
+        return super()._visit_module(path, module)
+
+    @override
+    def _watch_member(self, path: str, tensor: Tensor, module: nn.Module) -> None:
+        if not (is_batch_norm(module) or isinstance(tensor, nn.Parameter)):
+            super()._watch_member(path, tensor, module)
+        elif is_dense(tensor) and not tensor.requires_grad:
+            self._weights[path] = _stamp(tensor)
 
 
 class CopiedLayers:
-    """The layers of a factory that reuses some, which are all that the user's code can reach."""
+    """The copies of a model whose factory reuses layers. The user's code reaches only `original`.
 
-    def __init__(self) -> None:
-        self._originals: Any = WeakIdKeyDictionary()
+    Args:
+        reused: the ids of the layers that the factory puts into every model.
+    """
 
-    def add(self, original: nn.Module, copied: nn.Module) -> None:
-        """Take note of a new deep copy of a model."""
-        for layer, twin in zip(original.modules(), copied.modules(), strict=False):
-            known = self._originals.setdefault(layer, _Original(_attributes_of(layer), []))
-            alive = [each for each in known.copies if each() is not None]
-            known.copies[:] = [*alive, weakref.ref(twin)]
+    def __init__(self, original: nn.Module, reused: Collection[int]) -> None:
+        self._original = original
+        self._watch()
+        held = [layer for layer in original.modules() if id(layer) in reused]
+        inner = {id(child) for layer in held for child in layer.children()}
+        self._outermost = [original, *(layer for layer in held if id(layer) not in inner)]
+        self._copies: list[weakref.ref[nn.Module]] = []
+
+    def _watch(self) -> None:
+        self._baseline = _Editable(self._original)
+        self._trained = dict(trained_parameters(self._original))
+        self._parameters = [(p, p.requires_grad) for p in self._original.parameters()]
+
+    def add(self, copied: nn.Module) -> None:
+        self._copies = [*(each for each in self._copies if each() is not None), weakref.ref(copied)]
+
+    def discard(self, copied: nn.Module) -> None:
+        self._copies = [each for each in self._copies if each() is not copied]
 
     def pass_on_edits(self) -> None:
-        """Set each attribute that was assigned since the last call on the layer's copies."""
-        for layer, known in list(self._originals.items()):
-            for name, value in _attributes_of(layer).items():
-                if name in known.attributes and known.attributes[name] is value:
-                    continue
-                known.attributes[name] = value
-                for reference in known.copies:
-                    if (twin := reference()) is not None:
-                        vars(twin)[name] = value
+        """Make each edit since the last call in all copies.
+
+        Raises:
+            RunError: if an edit has changed which parameters train.
+        """
+        edits = self._baseline.changes()
+        if not edits and all(p.requires_grad == trains for p, trains in self._parameters):
+            return
+        watched, trained = self._baseline, self._trained
+        self._watch()
+        _require_same_parameters(trained, self._trained)
+        # The mode of a whole model is set to run it. That of one layer is set to freeze it.
+        if any((watched.paths.get(id(m)), "training") in edits for m in self._outermost):
+            edits = {(path, key): edits[path, key] for path, key in edits if key != "training"}
+        for reference in self._copies if edits else ():
+            if (twin := reference()) is not None:
+                _edit(twin, edits, watched.paths)
 
 
-def _attributes_of(layer: nn.Module) -> dict[str, Any]:
-    return {name: value for name, value in vars(layer).items() if name not in _OF_PYTORCH}
+def _require_same_parameters(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> None:
+    for name in {**before, **now}:
+        if now.get(name) is not before.get(name):
+            raise RunError(
+                f"the parameter {name} was added, replaced, frozen or unfrozen during the run, "
+                "but a run trains the same parameters throughout; do that in the model factory"
+            )
+
+
+def _edit(twin: nn.Module, edits: Changes, paths: Mapping[int, str]) -> None:
+    """Make edits in a copy. `paths` has the path of each object of the original, by its id."""
+    own = _Editable(twin)
+    twins = {key: own.objects[path] for key, path in paths.items() if path in own.objects}
+    device = next(twin.parameters()).device
+    for (path, key), value in edits.items():
+        if isinstance(target := own.objects.get(path), Tensor):
+            _assign(target, value)
+            continue
+        copied = _copy_of(value, twins)
+        if path.endswith(("._modules", "._buffers", "._parameters")):
+            copied = _on_device(copied, device)
+        own.put({(path, key): copied})
+    if not twin.training:
+        twin.eval()
+
+
+def _stamp(tensor: Tensor) -> tuple[int, int]:
+    return tensor._version, tensor.data_ptr()
+
+
+def _assign(target: Tensor, value: Tensor) -> None:
+    """Give a copy's tensor the new value. A frozen parameter may share the user's memory."""
+    target.data = value.detach().to(target.device, copy=not isinstance(value, nn.Parameter))
+    increment_version(target)
+
+
+def _copy_of(value: Any, twins: dict[int, Any]) -> Any:
+    """Return a deep copy that refers to `twins` in place of the objects with these ids."""
+    try:
+        return copy.deepcopy(value, twins)
+    except TypeError, RuntimeError:  # An open file or the output of a pass is shared.
+        return value
+
+
+def _on_device(value: Any, device: torch.device) -> Any:
+    if isinstance(value, nn.Parameter):
+        return nn.Parameter(value.to(device), requires_grad=False)
+    return value.to(device) if isinstance(value, nn.Module | Tensor) else value

@@ -86,7 +86,8 @@ class Models:
         """A checksum of the model's `repr` by the version of PyTorch, on which that depends."""
         self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
         self._prebuilt = [] if self.are_copies else pair
-        self.copied_layers = CopiedLayers()
+        layers = {*map(id, pair[0].modules())} & {*map(id, pair[1].modules())}
+        self.copied_layers = CopiedLayers(pair[0], layers) if self.are_copies else None
         first, second = ({t.data_ptr() for t in _mutable_tensors(module)} for module in pair)
         self._shared_memory = first & second
         """The addresses of the user's memory, as after `load_state_dict(assign=True)`."""
@@ -129,8 +130,8 @@ class Models:
                 if tensor.data_ptr() in self._shared_memory:
                     tensor.data = tensor.detach().clone()
             _copy_hooks(original, module)
-            if self.are_copies:
-                self.copied_layers.add(original, module)
+            if self.copied_layers is not None:
+                self.copied_layers.add(module)
             self._enter_training_mode(module)
             require_real(trained_parameters(module))
             require_same_dtype_and_device(trained_parameters(module))
@@ -161,6 +162,8 @@ class Models:
         """
         with plain_modes(self._dtype):
             module = self.make(plain=plain)
+            if self.copied_layers is not None:
+                self.copied_layers.discard(module)
             _copy_untrained(module, self._reused)
             left_out = (frozen or self.frozen).take_from(module)
             if python_state:  # Before loading, because it may add buffers.

@@ -1,0 +1,80 @@
+"""A callback's edit of a layer that the factory reuses reaches the copies that train."""
+
+import pytest
+import torch
+from torch import nn
+
+from tests.support.edits import EDITS, X, seeded_model, train, with_new_models, with_one_model
+from tests.support.habits import assert_agree
+
+
+@pytest.fixture(autouse=True)
+def _use_threads(monkeypatch):
+    monkeypatch.setattr("offbeat.simulator.gradients.available_cores", lambda: 2)
+
+
+@pytest.fixture(scope="module")
+def unedited():
+    return with_one_model(lambda model: None)
+
+
+@pytest.mark.parametrize("name", EDITS)
+def test_an_edit_of_the_one_model_reaches_its_copies(name, unedited):
+    run, expected = with_one_model(EDITS[name]), with_new_models(EDITS[name])
+    assert_agree(run, expected)
+    assert run.metrics[-1].loss == pytest.approx(expected.metrics[-1].loss, rel=1e-4)
+    assert run.vector.dist(unedited.vector) > 1e-2
+
+
+@pytest.mark.parametrize("at", [0, 64])
+@pytest.mark.parametrize("evaluator", ["pool", "serial"])
+def test_edits_reach_every_backend(evaluator, at):
+    def edit(model):
+        for name in "list", "layer", "frozen weight":
+            EDITS[name](model)
+
+    run = with_one_model(edit, convolves=True, at=at, evaluator=evaluator)
+    assert_agree(run, with_new_models(edit, convolves=True, at=at))
+
+
+def test_an_edit_of_a_reused_backbone_reaches_models_with_new_heads():
+    def trained(edit, gain):
+        backbone = seeded_model()
+        backbone.numbers = [gain]
+        return train(lambda: nn.Sequential(backbone, nn.Linear(3, 3)), [backbone], edit, at=0)
+
+    assert_agree(trained(EDITS["list"], 1.0), trained(lambda model: None, 2.0))
+
+
+def test_a_layer_that_a_callback_switches_off_stays_off():
+    def trained(edit):
+        model = seeded_model()
+        model.activation = nn.Dropout(0.5)
+        return train(lambda: model, [model], edit, at=0)
+
+    expected = trained(lambda model: setattr(model.activation, "p", 0.0))
+    assert_agree(trained(lambda model: model.activation.eval()), expected)
+
+
+@pytest.mark.parametrize("mode", [True, False])
+def test_a_callback_may_load_and_run_the_users_own_instance(mode, unedited):
+    def run_it(model):
+        model.out.reset_parameters()
+        model.train(mode)(X)
+
+    run = with_one_model(run_it)
+    assert torch.equal(run.vector, unedited.vector)
+    assert run.metrics[-1].loss == unedited.metrics[-1].loss
+    assert run.reasons["evaluator"] == unedited.reasons["evaluator"]
+
+
+@pytest.mark.parametrize(
+    ("edit", "name"),
+    [
+        (lambda model: model.frozen.requires_grad_(), "frozen.weight"),
+        (lambda model: model.out.requires_grad_(False), "out.weight"),
+        (lambda model: setattr(model, "out", nn.Linear(128, 3)), "out.weight"),
+    ],
+)
+def test_a_change_of_the_trained_parameters_is_refused(edit, name):
+    assert f"the parameter {name} was added, replaced, frozen" in with_one_model(edit).error
