@@ -63,16 +63,17 @@ class Hooked(nn.Module):
 
 
 class Tempered(nn.Module):
-    """Has an attribute that the optimizer sets on every instance."""
+    """Has a number and a list that the optimizer changes on every instance."""
 
     def __init__(self, model, instances):
         super().__init__()
         self.model = model
         self.temperature = 1.0
+        self.gains = [1.0]
         instances.append(self)
 
     def forward(self, x):
-        return self.model(x) / self.temperature
+        return self.gains[-1] * self.model(x) / self.temperature
 
 
 class Change:
@@ -129,6 +130,7 @@ class Change:
         elif self.kind == "edited_model":
             for model in self.models if step == 2 else ():
                 model.temperature = 2.0
+                model.gains.append(1.5)
         elif self.calls is None:
             self.calls = 0
 
