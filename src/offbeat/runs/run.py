@@ -215,7 +215,8 @@ class Run:
         if any(recorded.get(key, value) != value for key, value in models.checksum.items()):
             change = change or "the factory's layers were changed"
         if change:
-            say(f"this may not be the trained model, since {change}; undo that and call it again")
+            advice = "undo that and call it again, unless a callback did it during the run"
+            say(f"this may not be the trained model, since {change}; {advice}")
         return module
 
     def _models(self, device: torch.device) -> Models:
