@@ -145,6 +145,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "experiments/identity/sent_variables.py",
         "experiments/identity/tolerant.py",
         "simulator/user_state.py",  # Finds the cell of a closure's variable.
+        "simulator/steering.py",  # Finds the callbacks that trials must not skip.
         "core/messages.py",
         "problems/stock/steps.py",  # Recognizes torchvision's own method, and declines if in doubt.
         "problems/wrappers.py",  # Declines a `__getitem__` that could hide an error.
