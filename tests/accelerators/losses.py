@@ -79,8 +79,11 @@ def test_a_callback_sees_and_edits_the_loss_as_on_the_cpu(kind):
     torch.testing.assert_close(annealed(DEVICE), annealed("cpu"), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("name", ["buffer", "new buffer", "frozen weight", "frozen statistics"])
-def test_an_edit_of_a_reused_model_reaches_its_copies_on_the_device(name):
-    run = with_one_model(EDITS[name], device=DEVICE)
-    expected = with_one_model(EDITS[name], evaluator="serial")
+def test_edits_of_a_reused_model_reach_its_copies_on_the_device():
+    def edit(model):
+        for name in "large buffer", "new buffer", "frozen weight", "frozen statistics":
+            EDITS[name](model)
+
+    run = with_one_model(edit, device=DEVICE)
+    expected = with_one_model(edit, evaluator="serial")
     torch.testing.assert_close(run.vector.cpu(), expected.vector, atol=1e-4, rtol=1e-4)
