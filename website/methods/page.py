@@ -12,7 +12,6 @@ from offbeat.util.citation import citations
 from offbeat.util.labels import label
 
 from ..markup import fenced, literal, markdown_rows
-from ..paths import ROOT
 from . import docstrings, results, support
 from .notation import mathml, with_symbols
 from .simulations import SETUP, shortened
@@ -160,7 +159,7 @@ def paper_section(method: type[Method]) -> list[str]:
 
 
 def source_section(method: type[Method]) -> list[str]:
-    path = Path(inspect.getfile(method)).resolve().relative_to(ROOT)
+    path = Path("src", *method.__module__.split(".")).with_suffix(".py")
     code = re.sub(r'    r?""".*?"""\n+', "", inspect.getsource(method), count=1, flags=re.DOTALL)
     return [
         "## Source {data-search-exclude}",
