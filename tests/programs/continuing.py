@@ -118,7 +118,7 @@ def mishap(program, run, folder):
         assert first == run.metrics[0].loss or abs(first / run.metrics[0].loss - 1) < 0.05, "mode"
     elif program.mishap == "closure":
         notes = _train(program, 1, lambda loss: lambda *pair: loss(*pair)).notes
-        assert any("changes loss.values" in note for note in notes), f"closure: {notes}"
+        assert any("loss.values in" in note for note in notes), f"closure: {notes}"
     elif program.mishap == "negative_rate":
         schedule = TorchSchedule(partial(LambdaLR, lr_lambda=lambda k: 1 - k), every="step")
         message = "no error"
