@@ -25,6 +25,7 @@ from offbeat.methods import (
     AllReduceSGD,
     AsyncSGD,
     BackupSyncSGD,
+    FedAvg,
     LocalSGD,
     PowerSGD,
     StreamingDiLoCo,
@@ -149,6 +150,14 @@ def test_a_full_disk_is_reported_once_and_does_not_change_the_run(tmp_path, monk
     assert attempts.call_count > 1
     assert capsys.readouterr().err.count("No space left on device; training continues") == 1
     assert is_same_run(run, Simulation(EXPERIMENT).run())
+
+
+def test_a_run_advances_although_a_checkpoint_is_always_due(tmp_path):
+    # Idle clients need no step to be saved.
+    method = FedAvg(local_steps=2, fraction=0.5)
+    experiment = tiny(method, steps=2)
+    run = simulate_experiment(experiment, directory=tmp_path, checkpoint=1e-9)
+    assert is_same_run(run, Simulation(experiment).run())
 
 
 def test_killed_run_keeps_its_metrics_and_resumes_only_with_the_same_settings(killed):
