@@ -22,9 +22,10 @@ class Focal(nn.Module):
         super().__init__()
         self.inner = nn.CrossEntropyLoss(WEIGHTS.clone(), reduction="none")
         self.gamma = 2.0
+        self.scales = nn.Parameter(torch.ones(20_000), requires_grad=False)
 
     def forward(self, outputs, targets):
-        losses = self.inner(outputs, targets)
+        losses = self.inner(outputs * self.scales[-3:], targets)
         return (losses * (1 - (-losses).exp()) ** self.gamma).mean()
 
 
@@ -70,6 +71,7 @@ def test_a_callback_sees_and_edits_the_loss_as_on_the_cpu(kind):
             seen.append((len(getattr(loss, "values", ())), getattr(loss, "calls", 0)))
             loss.gamma *= 0.7
             loss.inner.weight[0] += 1
+            loss.scales.data.mul_(0.9)
 
         loss, seen = kind(), []
         run = train(loss, device, progress=anneal, evaluator="serial")

@@ -10,7 +10,7 @@ from functools import cache, partial
 from itertools import chain
 from operator import is_
 from types import MethodType, SimpleNamespace
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 from torch import Tensor, nn
@@ -224,6 +224,26 @@ class Baseline:
             self._uncopied[path] = tensor._version
         else:
             self._others[path] = Elements(tensor)
+
+
+class BaselineWithHooks(Baseline):
+    """Also watches which hooks each module has."""
+
+    @staticmethod
+    def holds_hooks(path: str) -> bool:
+        return path.rpartition(".")[2] in HOOKS
+
+    @override
+    def _without_hook_flags(self, changes: Changes) -> Changes:
+        return changes
+
+    @override
+    def _visit_module(self, path: str, module: nn.Module) -> list[tuple[str, Any]]:
+        for name in HOOKS:
+            if isinstance(hooks := vars(module).get(name), dict):
+                self._name(f"{path}.{name}", hooks)
+                self._watch_entries(f"{path}.{name}", hooks)
+        return super()._visit_module(path, module)
 
 
 def is_transformers_config(value: object) -> bool:

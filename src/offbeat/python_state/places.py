@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import increment_version
 
 ABSENT = ...
 """The value of an attribute or key that was deleted."""
@@ -156,10 +157,12 @@ class Elements:
     """A tensor that may be changed in place.
 
     If it is checked only `once` in a run, its copy is on the CPU, and its values are compared.
+    Its version then advances with each write, for those who hold a copy on the device.
     """
 
     def __init__(self, tensor: Tensor, *, once: bool = False) -> None:
         self._trusts_version = not once and tensor.nbytes > SMALL_BYTES
+        self._once = once
         self._tensor = tensor
         self._memory = tensor.data  # Assigning to `.data` points a tensor to other memory.
         self._kept = self._memory.to("cpu", copy=True) if once else self._memory.clone()
@@ -170,7 +173,7 @@ class Elements:
         if tensor.is_set_to(self._memory) and tensor.grad_fn is None:
             is_unwritten = self._trusts_version and tensor._version == self._version
             # The version also counts writes that were undone, as those of an evaluation are.
-            if is_unwritten or _are_equal(tensor.to(self._kept.device), self._kept):
+            if is_unwritten or are_equal(tensor.to(self._kept.device), self._kept):
                 self._version = tensor._version
                 return {}
         return {None: tensor.detach().clone()}
@@ -180,13 +183,19 @@ class Elements:
         fits = value.shape == memory.shape and value.dtype == memory.dtype
         # Keep the memory if possible, since other tensors may be views of it.
         self._tensor.data = memory.copy_(value) if fits else value.to(memory.device, copy=True)
+        self._count_write()
         self._version = -1
 
     def restore(self, key: None) -> None:
         if self._tensor.grad_fn is not None:  # As after `self.total += loss`.
             self._tensor.detach_()
         self._tensor.data = self._memory.copy_(self._kept)
+        self._count_write()
         self._version = self._tensor._version
+
+    def _count_write(self) -> None:
+        if self._once:
+            increment_version(self._tensor)
 
 
 def is_dense(tensor: Tensor) -> bool:
@@ -195,7 +204,9 @@ def is_dense(tensor: Tensor) -> bool:
     return is_plain and not (tensor.is_inference() or tensor.is_meta)
 
 
-def _are_equal(one: Tensor, other: Tensor) -> bool:
+def are_equal(one: Tensor, other: Tensor) -> bool:
+    if one.shape != other.shape:
+        return False
     return torch.equal(one, other) or torch.allclose(one, other, rtol=0, atol=0, equal_nan=True)
 
 

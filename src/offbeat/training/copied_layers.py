@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import increment_version
 
-from ..python_state.baseline import HOOKS, MODEL, Baseline
+from ..python_state.baseline import MODEL, BaselineWithHooks
 from ..python_state.packing import Changes
 from ..python_state.places import is_dense
 from ..tensors.batch_norm import is_batch_norm
@@ -19,8 +19,8 @@ from ..tensors.parameters import trained_parameters
 from ..util.errors import RunError
 
 
-class _Editable(Baseline):
-    """Also watches what is not a worker's state: hooks, frozen weights and batch norm statistics.
+class _Editable(BaselineWithHooks):
+    """Also watches what is not a worker's state: frozen weights and batch norm statistics.
 
     These tensors are watched by their versions, which a pass through batch norm leaves unchanged.
     """
@@ -34,18 +34,6 @@ class _Editable(Baseline):
         written = [p for p, stamp in self._weights.items() if _stamp(self.objects[p]) != stamp]
         tensors = {(path, None): self.objects[path] for path in written + self.written_uncopied()}
         return super().changes() | tensors
-
-    @override
-    def _without_hook_flags(self, changes: Changes) -> Changes:
-        return changes
-
-    @override
-    def _visit_module(self, path: str, module: nn.Module) -> list[tuple[str, Any]]:
-        for name in HOOKS:
-            if isinstance(hooks := vars(module).get(name), dict):
-                self._name(f"{path}.{name}", hooks)
-                self._watch_entries(f"{path}.{name}", hooks)
-        return super()._visit_module(path, module)
 
     @override
     def _watch_member(self, path: str, tensor: Tensor, module: nn.Module) -> None:
@@ -63,7 +51,7 @@ class CopiedLayers:
     """
 
     def __init__(self, original: nn.Module, reused: Collection[int]) -> None:
-        self._original = original
+        self.original = original
         self._watch()
         held = [layer for layer in original.modules() if id(layer) in reused]
         inner = {id(child) for layer in held for child in layer.children()}
@@ -71,9 +59,9 @@ class CopiedLayers:
         self._copies: list[weakref.ref[nn.Module]] = []
 
     def _watch(self) -> None:
-        self._baseline = _Editable(self._original)
-        self._trained = dict(trained_parameters(self._original))
-        self._parameters = [(p, p.requires_grad) for p in self._original.parameters()]
+        self._baseline = _Editable(self.original)
+        self._trained = dict(trained_parameters(self.original))
+        self._parameters = [(p, p.requires_grad) for p in self.original.parameters()]
 
     def add(self, copied: nn.Module) -> None:
         self._copies = [*(each for each in self._copies if each() is not None), weakref.ref(copied)]
