@@ -16,21 +16,23 @@ from .comparisons import assert_same
 
 
 class Weighted(nn.Module):
-    """A loss with a weight and a meter, which is twice as large in training mode."""
+    """A loss with a weight, a meter and a teacher, which is twice as large in training mode."""
 
     def __init__(self, loss):
         super().__init__()
         self.loss, self.weight, self.values = loss, 1.0, []
+        self.teacher = nn.Parameter(torch.ones(20_000), requires_grad=False)
 
     def forward(self, outputs, targets):
         if not self.training:
             return self.loss(outputs, targets)
         self.values.append(0.0)
-        return 2 * self.weight * self.loss(outputs, targets) / (1 + len(self.values) / 10)
+        weight = 2 * self.weight * float(self.teacher[-1])
+        return weight * self.loss(outputs, targets) / (1 + len(self.values) / 10)
 
 
 class Callback:
-    """Anneals the weight, empties the meter, or stops at the fifth evaluation that it remembers."""
+    """Anneals weight and teacher, empties the meter, or stops at the fifth call it remembers."""
 
     def __init__(self, kind, loss):
         self.kind, self.loss, self.calls = kind, loss, 0
@@ -44,6 +46,7 @@ class Callback:
     def progress(self, row):
         if self.kind == "annealing":
             self.loss.weight *= 0.5
+            self.loss.teacher.data.mul_(0.9)
         if self.kind == "stopping" and self.calls == 5:
             raise StopIteration
 

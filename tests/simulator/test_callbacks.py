@@ -1,5 +1,6 @@
 """A resumed run has what its callbacks set and remember, or names those that it cannot restore."""
 
+import copy
 import dataclasses
 from argparse import Namespace
 from collections import Counter, namedtuple
@@ -90,6 +91,65 @@ def test_what_a_callback_sets_survives_two_resumptions(kind, saving):
     for epochs in 2, 3, 4:
         run = train(epochs, **annealing(kind), **saving)
     assert is_same_run(run, train(4, **annealing(kind)))
+
+
+class Distilling(nn.Module):
+    def __init__(self, teacher):
+        super().__init__()
+        self.teacher = teacher
+
+    def forward(self, outputs, targets):
+        return F.cross_entropy(outputs, targets) + self.teacher(X[:2]).mean() * outputs.mean()
+
+
+def teaching(edit, holder):
+    """Return new arguments, with a frozen layer that is too large to be a worker's state."""
+    torch.manual_seed(0)
+    layer = nn.Linear(4, 5000).requires_grad_(False)
+
+    def teach(state):
+        nonlocal layer
+        if state.metrics.epoch == 0:
+            return
+        if edit == "weight":
+            layer.weight.mul_(0.5)
+        elif edit == "data":
+            layer.weight.data.mul_(0.5)
+        elif edit == "hook":
+            layer.register_forward_hook(lambda _, inputs, outputs: outputs / 2)
+        else:
+            layer = copy.deepcopy(layer)
+            layer.bias.add_(0.5)
+
+    def loss(outputs, targets):
+        return F.cross_entropy(outputs, targets) + layer(X[:2]).mean() * outputs.mean()
+
+    held = {
+        "loss": {"loss": Distilling(layer)},
+        "closure": {"loss": loss},
+        "factory": {"factory": lambda: nn.Sequential(layer, nn.Linear(5000, 2))},
+    }
+    return held[holder] | {"track": [teach], "optimizer": partial(torch.optim.SGD, lr=1e-4)}
+
+
+@pytest.mark.parametrize(
+    ("edit", "holder"),
+    [("weight", "closure"), ("data", "loss"), ("data", "factory"), ("copy", "closure")],
+)
+def test_a_callbacks_edit_of_a_frozen_layer_survives_resuming(edit, holder, saving):
+    train(2, **teaching(edit, holder), **saving)
+    arguments = teaching(edit, holder)
+    for epochs in 3, 4:  # As in a new process, and then in the same one.
+        run = train(epochs, **arguments, **saving)
+    assert is_same_run(run, train(4, **teaching(edit, holder)))
+
+
+def test_no_checkpoint_lacks_a_hook_that_a_callback_has_registered(saving, capsys):
+    arguments = teaching("hook", "loss")
+    for epochs in 3, 4:
+        run = train(epochs, **arguments, **saving)
+    assert is_same_run(run, train(4, **teaching("hook", "loss")))
+    assert "register hooks before it" in capsys.readouterr().err
 
 
 class Best:

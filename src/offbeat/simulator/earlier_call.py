@@ -19,7 +19,7 @@ from ..experiments.experiment import Experiment
 from ..python_state.places import ABSENT, Change, undone
 from .checkpoints.callbacks import Callbacks
 from .starting_state import added_items
-from .user_state import UserState
+from .user_state import MAX_COPIED_BYTES, UserState
 
 _LEFT: dict[Path, list[Change]] = {}
 """By directory, what the latest simulation of this process has changed."""
@@ -49,7 +49,7 @@ def as_at_first_call(
 
         def begin_training() -> None:
             training.callback(remember, UserState.with_callbacks(experiment, callbacks))
-            inputs = UserState.of_training(experiment)
+            inputs = UserState.of_training(experiment, MAX_COPIED_BYTES)
             checking.close()
             changes = inputs.changes()
             inputs.restore(changes)

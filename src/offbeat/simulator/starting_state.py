@@ -88,6 +88,8 @@ def undoing_callbacks(experiment: Experiment) -> Generator[None]:
         start.undo()
         additions = _ADDITIONS.get()
         for (path, key), value in changes.items():
+            if start.holds_hooks(path):
+                continue
             container = start.objects[path]
             if is_resource(value):
                 start.put({(path, key): value})

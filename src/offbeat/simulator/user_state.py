@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import Dataset
+from torch.utils.hooks import RemovableHandle
 
 from ..core.method import Method
 from ..experiments.experiment import Experiment
@@ -28,7 +29,7 @@ from ..experiments.identity.variables import (
     variables_among,
 )
 from ..problems import Problem
-from ..python_state.baseline import MAX_BYTES, Baseline
+from ..python_state.baseline import MAX_BYTES, BaselineWithHooks
 from ..python_state.packing import ATOMS
 from ..python_state.places import ABSENT, GENERATORS, Binding, Elements, is_dense
 from ..util.plain_classes import is_cache
@@ -43,20 +44,26 @@ type Variable = tuple[FunctionType | type, dict[str, Any] | None, str, object]
 """The function that reads it or the class that has it, its globals if any, its name and value."""
 
 
-class UserState(Baseline):
+class UserState(BaselineWithHooks):
     """A baseline of objects and variables. It leaves alone those of libraries, such as a logger.
 
     Args:
         copied_bytes: how much to copy of weights and large tensors, to find any write to them.
+        last: more variables. They leave the paths of the others, which checkpoints store, alone.
     """
 
     def __init__(
-        self, roots: Mapping[str, object], variables: Iterable[Variable], copied_bytes: int = 0
+        self,
+        roots: Mapping[str, object],
+        variables: Iterable[Variable],
+        copied_bytes: int = 0,
+        last: Iterable[Variable] = (),
     ) -> None:
         self._copied_bytes = copied_bytes
         bindings: dict[str, Binding] = {}
         values: dict[str, object] = {}
-        for owner, namespace, name, value in sorted(variables, key=_label):
+        ordered = [*sorted(variables, key=_label), *sorted(last, key=_label)]
+        for owner, namespace, name, value in ordered:
             path = _label((owner, namespace, name, value))
             while path in values:
                 path += "'"
@@ -68,9 +75,12 @@ class UserState(Baseline):
         self.watch(bindings)
 
     @classmethod
-    def of_training(cls, experiment: Experiment) -> Self:
-        """Watch the method, the loss, the factory and so on, and the small variables they read."""
-        return cls(_training_roots(experiment), _training_variables(experiment))
+    def of_training(cls, experiment: Experiment, copied_bytes: int = 0) -> Self:
+        """Watch the method, the loss and so on, and the small variables and modules they read."""
+        roots, variables = _training_roots(experiment), _training_variables(experiment)
+        named = variables_named_by([each for each in roots.values() if callable(each)])
+        modules = [each for each in named if isinstance(each[-1], nn.Module)]
+        return cls(roots, variables, copied_bytes, last=modules)
 
     @classmethod
     def with_callbacks(cls, experiment: Experiment, callbacks: Sequence[object]) -> Self:
@@ -105,6 +115,8 @@ class UserState(Baseline):
 def is_resource(value: object) -> bool:
     """Return whether a value is a library's object that `UserState` ignores, such as a file."""
     plain = (*ATOMS, Number, np.generic, Enum, frozenset, FunctionType, type, Dataset)
+    if isinstance(value, RemovableHandle):  # It belongs to its hook, which is watched.
+        return False
     is_watched = isinstance(value, (*_DATA, *_HOLDERS, *_WITH_SETTINGS)) or _has_own_class(value)
     is_record = dataclasses.is_dataclass(value)
     return not (value is ABSENT or isinstance(value, plain) or is_watched or is_record)
