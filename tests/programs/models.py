@@ -176,11 +176,20 @@ def make_model(program, backbone=None, args=None):
     return model.train(program.factory != "eval_mode")
 
 
+def _with_new_head(instance, program):
+    """Replace a layer of the one instance, as after loading a pretrained model."""
+    if isinstance(instance, Net):
+        instance.head = make_model(program).head
+    return instance
+
+
 def make_factory(program):
     """Return the model factory, and the module that the user keeps, if there is one."""
     fixed = program.but(weights=program.weights or 0)
     if program.factory == "same_instance":
         instance = make_model(fixed)
+        if program.new_head:
+            return partial(_with_new_head, instance, fixed), instance
         return lambda: instance, instance
     if program.factory == "loaded_backbone":
         backbone = make_model(fixed.but(extra="frozen")).first

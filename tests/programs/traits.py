@@ -176,6 +176,7 @@ TRAITS = {
     "autocast": [False] * 3 + [True],  # In the last layer, for the relation `autocast`.
     "extra_state": [None] * 8 + ["tensor", "dict"],
     "factory": ["partial", "partial", "closure", "eval_mode", "same_instance", "loaded_backbone"],
+    "new_head": [False, True],  # For the factory "same_instance".
     "state": [None] * 5 + ["counter", "history", "loss"],
     "change": [None] * 5 + CHANGES,
     # The data and the loss

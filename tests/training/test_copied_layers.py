@@ -1,5 +1,7 @@
 """A callback's edit of a layer that the factory reuses reaches the copies that train."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
@@ -44,6 +46,29 @@ def test_an_edit_of_a_reused_backbone_reaches_models_with_new_heads():
         return train(lambda: nn.Sequential(backbone, nn.Linear(3, 3)), [backbone], edit, at=0)
 
     assert_agree(trained(EDITS["list"], 1.0), trained(lambda model: None, 2.0))
+
+
+def test_a_factory_may_put_a_new_head_on_the_reused_model(tmp_path):
+    def with_head(model):
+        model.requires_grad_(False)
+        model.out = nn.Linear(128, 3)
+        return model
+
+    def edit(model):
+        factory()
+        EDITS["list"](model)
+
+    model = seeded_model()
+    factory = partial(with_head, model)
+    options = {"track": [lambda state: {"norm": state.model(state.parameters).out.bias.norm()}]}
+    run = train(factory, [model], edit, at=0, directory=tmp_path, checkpoint=1e-9, **options)
+
+    def edited():
+        model = with_head(seeded_model())
+        EDITS["list"](model)
+        return model
+
+    assert_agree(run, train(edited, [], None))
 
 
 def test_a_layer_that_a_callback_switches_off_stays_off():

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import weakref
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Generator, Mapping
+from contextlib import contextmanager
 from typing import Any, override
 
 import torch
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import increment_version
 
 from ..python_state.baseline import MODEL, BaselineWithHooks
-from ..python_state.packing import Changes
+from ..python_state.packing import Changes, Key
 from ..python_state.places import is_dense
 from ..tensors.batch_norm import is_batch_norm
 from ..tensors.parameters import trained_parameters
@@ -57,6 +58,9 @@ class CopiedLayers:
         inner = {id(child) for layer in held for child in layer.children()}
         self._outermost = [original, *(layer for layer in held if id(layer) not in inner)]
         self._copies: list[weakref.ref[nn.Module]] = []
+        self._changed_parameter: str | None = None
+        self._new_heads: set[Key] = set()
+        """What each call of the factory replaces, if that includes a trained parameter."""
 
     def _watch(self) -> None:
         self._baseline = _Editable(self.original)
@@ -69,18 +73,45 @@ class CopiedLayers:
     def discard(self, copied: nn.Module) -> None:
         self._copies = [each for each in self._copies if each() is not copied]
 
+    @contextmanager
+    def calling_factory(self) -> Generator[None]:
+        """Do not take for an edit what the block changes, as when the factory replaces a head."""
+        self._edit_copies()
+        watched, trained = self._baseline, self._trained
+        try:
+            yield
+        finally:
+            self._watch()
+        if _replaced(trained, self._trained):
+            self._new_heads = {(path, key) for path, key in watched.changes() if key is not None}
+
     def pass_on_edits(self) -> None:
         """Make each edit since the last call in all copies.
 
         Raises:
             RunError: if an edit has changed which parameters train.
         """
+        self._edit_copies()
+        name, self._changed_parameter = self._changed_parameter, None
+        if name is not None:
+            raise RunError(
+                f"the parameter {name} was added, replaced, frozen or unfrozen during the run, "
+                "but a run trains the same parameters throughout; do that in the model factory"
+            )
+
+    def _edit_copies(self) -> None:
         edits = self._baseline.changes()
         if not edits and all(p.requires_grad == trains for p, trains in self._parameters):
             return
         watched, trained = self._baseline, self._trained
         self._watch()
-        _require_same_parameters(trained, self._trained)
+        changed = _replaced(trained, self._trained)
+        if self._new_heads and self._new_heads <= edits.keys():  # Other code called the factory.
+            edits = {key: value for key, value in edits.items() if key not in self._new_heads}
+            changed = sorted(trained.keys() ^ self._trained.keys())
+        if changed:
+            self._changed_parameter = changed[0]
+            return
         # The mode of a whole model is set to run it. That of one layer is set to freeze it.
         if any((watched.paths.get(id(m)), "training") in edits for m in self._outermost):
             edits = {(path, key): edits[path, key] for path, key in edits if key != "training"}
@@ -89,13 +120,8 @@ class CopiedLayers:
                 _edit(twin, edits, watched.paths)
 
 
-def _require_same_parameters(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> None:
-    for name in {**before, **now}:
-        if now.get(name) is not before.get(name):
-            raise RunError(
-                f"the parameter {name} was added, replaced, frozen or unfrozen during the run, "
-                "but a run trains the same parameters throughout; do that in the model factory"
-            )
+def _replaced(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> list[str]:
+    return [name for name in {**before, **now} if now.get(name) is not before.get(name)]
 
 
 def _edit(twin: nn.Module, edits: Changes, paths: Mapping[int, str]) -> None:

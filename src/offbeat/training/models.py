@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Collection, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -80,6 +80,7 @@ class Models:
         self.notes: list[str] = []
         self.deferred: list[str] = []
         """The names of the convolutions that are fused inside the model's own `forward`."""
+        self.copied_layers: CopiedLayers | None = None
         # Build the model twice, to find out whether the problem reuses any layers or tensors.
         pair = [self._from_problem(seed), self._from_problem(seed)]
         self.checksum = _checksum_of(*pair)
@@ -87,7 +88,8 @@ class Models:
         self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
         self._prebuilt = [] if self.are_copies else pair
         layers = {*map(id, pair[0].modules())} & {*map(id, pair[1].modules())}
-        self.copied_layers = CopiedLayers(pair[0], layers) if self.are_copies else None
+        if self.are_copies:
+            self.copied_layers = CopiedLayers(pair[0], layers)
         first, second = ({t.data_ptr() for t in _mutable_tensors(module)} for module in pair)
         self._shared_memory = first & second
         """The addresses of the user's memory, as after `load_state_dict(assign=True)`."""
@@ -216,7 +218,12 @@ class Models:
                     )
 
     def _from_problem(self, seed: int) -> nn.Module:
-        with using_threads(self._threads), plain_modes(self._dtype), seeded(seed, self._device):
+        with (
+            using_threads(self._threads),
+            plain_modes(self._dtype),
+            self.copied_layers.calling_factory() if self.copied_layers else nullcontext(),
+            seeded(seed, self._device),
+        ):
             return self._problem.model()
 
 
