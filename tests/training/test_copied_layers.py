@@ -48,18 +48,21 @@ def test_an_edit_of_a_reused_backbone_reaches_models_with_new_heads():
     assert_agree(trained(EDITS["list"], 1.0), trained(lambda model: None, 2.0))
 
 
-def test_a_factory_may_put_a_new_head_on_the_reused_model(tmp_path):
-    def with_head(model):
-        model.requires_grad_(False)
-        model.out = nn.Linear(128, 3)
-        return model
+def with_head(model):
+    model.requires_grad_(False)
+    model.out = nn.Linear(128, 3)
+    return model
 
-    def edit(model):
-        factory()
-        EDITS["list"](model)
 
+def test_a_callback_may_not_replace_the_head_that_the_factory_replaces():
     model = seeded_model()
-    factory = partial(with_head, model)
+    run = train(partial(with_head, model), [model], with_head)
+    assert "the parameter out.weight was added, replaced, frozen" in run.error
+
+
+def test_a_factory_may_put_a_new_head_on_the_reused_model(tmp_path):
+    model = seeded_model()
+    factory, edit = partial(with_head, model), EDITS["list"]
     options = {"track": [lambda state: {"norm": state.model(state.parameters).out.bias.norm()}]}
     run = train(factory, [model], edit, at=0, directory=tmp_path, checkpoint=1e-9, **options)
 

@@ -85,6 +85,11 @@ class CopiedLayers:
         if _replaced(trained, self._trained):
             self._new_heads = {(path, key) for path, key in watched.changes() if key is not None}
 
+    def check_callbacks(self) -> None:
+        """Call this after callbacks. A parameter that they have replaced is never a new head."""
+        if changed := _replaced(self._trained, dict(trained_parameters(self.original))):
+            self._changed_parameter = changed[0]
+
     def pass_on_edits(self) -> None:
         """Make each edit since the last call in all copies.
 
@@ -96,7 +101,8 @@ class CopiedLayers:
         if name is not None:
             raise RunError(
                 f"the parameter {name} was added, replaced, frozen or unfrozen during the run, "
-                "but a run trains the same parameters throughout; do that in the model factory"
+                "but a run trains the same parameters throughout; do that in the model factory, "
+                "and do not call the factory from a callback"
             )
 
     def _edit_copies(self) -> None:
@@ -106,7 +112,7 @@ class CopiedLayers:
         watched, trained = self._baseline, self._trained
         self._watch()
         changed = _replaced(trained, self._trained)
-        if self._new_heads and self._new_heads <= edits.keys():  # Other code called the factory.
+        if self._new_heads and self._new_heads <= edits.keys():  # Another run or a check built it.
             edits = {key: value for key, value in edits.items() if key not in self._new_heads}
             changed = sorted(trained.keys() ^ self._trained.keys())
         if changed:
