@@ -152,6 +152,14 @@ def test_no_checkpoint_lacks_a_hook_that_a_callback_has_registered(saving, capsy
     assert "register hooks before it" in capsys.readouterr().err
 
 
+def test_no_checkpoint_lacks_an_edit_that_is_too_large_to_save(saving, capsys, monkeypatch):
+    monkeypatch.setattr("offbeat.simulator.checkpoints.callbacks.MAX_COPIED_BYTES", 0)
+    for epochs in 3, 4:
+        run = train(epochs, **teaching("weight", "closure"), **saving)
+    assert is_same_run(run, train(4, **teaching("weight", "closure")))
+    assert "is too large to save" in capsys.readouterr().err
+
+
 class Best:
     def __init__(self):
         self.seen = []
