@@ -382,7 +382,7 @@ class _TextTable(Table):
             low_memory=False,
             **precision,
         )
-        return [column.iloc[1:].iloc[self._kept_rows] for _, column in frame.items()]
+        return [column for _, column in frame.iloc[1:].iloc[self._kept_rows].items()]
 
     def _read_text(self, columns: list[int]) -> Iterator[Cells]:
         return (Cells.of(texts).map(str.strip) for texts in self._parse(columns, (), columns))

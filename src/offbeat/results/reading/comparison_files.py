@@ -166,6 +166,7 @@ def _read_rows(path: Path, *required: str) -> list[dict[str, str]]:
     optional = ("family", "seed", "rate", "rate_at_edge", "error", "target", "seconds_to_target")
     optional += ("entry", "varied", "target_given", "error_kind", "abandoned_rates")
     names = [*table.names, "method", *required, *(n for n in optional if table.find(n) is not None)]
+    table.load_text(filter(None, names))  # Otherwise, each column parses the file again.
     columns = {name: list(map(unescape, table.text(name))) for name in names if name}
     for name, cells in columns.items():
         if name in ("rate", "seed"):
