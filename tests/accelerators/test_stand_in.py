@@ -17,7 +17,8 @@ HERE = Path(__file__).parent
 
 def build(folder):
     source, package = HERE / "stand_in.cpp", Path(torch.__file__).parent
-    command = ["g++", "-std=c++20", "-shared", "-fPIC", str(source), f"-I{package}/include"]
+    # Without optimization, each operator takes four times as long.
+    command = ["g++", "-O1", "-std=c++20", "-shared", "-fPIC", str(source), f"-I{package}/include"]
     command += [f"-L{package}/lib", "-lc10", "-ltorch_cpu", f"-Wl,-rpath,{package}/lib"]
     command += [f"-D_GLIBCXX_USE_CXX11_ABI={int(torch.compiled_with_cxx11_abi())}"]
     texts = [path.read_text() for path in (source, HERE / "streams.h")]
