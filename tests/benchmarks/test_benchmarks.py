@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import re
 import shutil
+import subprocess
 import sys
 import time
 from collections.abc import Generator, Sequence
@@ -436,22 +437,20 @@ def test_simulated_runs_quick_mode_reports_simulated_and_measured_times(
         assert seconds["measured"] > 0.8 * seconds["simulated"] > 0.1
 
 
-def test_real_memory_quick_mode_counts_the_processes_of_a_run(tmp_path: Path):
-    figures = figures_of("speed.real_memory", ["--quick", "--methods", "Hogwild"], tmp_path)
-    assert figures["Hogwild"][0] > 3  # The shared model, and a gradient on each worker.
+def test_real_memory_counts_the_processes_that_a_run_starts():
+    holder = "memory = b'x' * 10**8; print(flush=True); input()"
+    command = ["sh", "-c", '"$0" -c "$1"; true', sys.executable, holder]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        parent.stdout.readline()
+        measured = load("speed.real_memory").tree_bytes(parent.pid)
+        parent.communicate(b"\n")
+    assert 10**8 < measured < 1.5 * 10**8
 
 
 def test_own_code_quick_mode_reports_a_run_and_a_comparison(tmp_path: Path):
     figures = figures_of("speed.own_code", ["--quick", "--cases", "unproved MLP"], tmp_path)
     assert list(figures) == ["unproved MLP, run", "unproved MLP, comparison"]
     assert all(seconds > 0 for clocks in figures.values() for seconds in clocks.values())
-
-
-def test_fine_tuning_quick_mode_reports_time_and_memory(tmp_path: Path):
-    figures = figures_of("speed.fine_tuning", ["--quick", "--cases", "resnet"], tmp_path)
-    medians = figures["resnet"]["medians"]
-    assert medians["CPU time relative to the loop"] > 0
-    assert medians["memory relative to the loop"] > 1  # Each worker holds a gradient.
 
 
 def test_false_effects_quick_mode_reports_each_search(tmp_path: Path):

@@ -1,5 +1,6 @@
 """Every run, table and checkpoint in the archives of all releases opens, and stays as it is."""
 
+import csv
 import json
 import re
 import tarfile
@@ -36,7 +37,7 @@ PLACEHOLDERS = dict.fromkeys(
 
 def open_run(path):
     run = offbeat.load_run(path.parent)
-    rows = read_rows(path.with_name("metrics.csv"))
+    rows = csv.DictReader(path.with_name("metrics.csv").read_text("utf-8").splitlines())
     assert [row.samples for row in run.metrics] == [int(row["samples"]) for row in rows]
     assert run.description.is_script or run.state_dict
 

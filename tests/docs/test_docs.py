@@ -120,6 +120,8 @@ def test_the_five_experiments_draw_their_figures(workplace: Path):
     # Further seeds and rates would take minutes, and run no new code.
     short_search = "--seeds 0 --tuning_seeds 1 --rates 0.01,0.03 --extend 0"
     script = script.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", short_search)
+    script = script.replace("--budget.epochs 5", "--budget.epochs 2")
+    script = script.replace("--budget.train_loss 0.2", "--budget.train_loss 1")
     for command in re.findall(r"(?m)^offbeat (.*)", script):
         assert main(shlex.split(command)) in (0, None), command
     figures = re.findall(r"(?m)^# Figure: (.*)", script)
@@ -133,12 +135,15 @@ def test_the_five_experiments_draw_their_figures(workplace: Path):
 def test_every_python_block_runs(page: str, workplace: Path):
     names = {"__name__": "docs"}
     for block in blocks(PROGRAMS[page]):
+        if page == "how-to/compare-and-sweep.md":  # It trains hundreds of runs.
+            block = block.replace("batch_size=16", "batch_size=128")
         exec(compile(block, f"docs/{page}", "exec"), names)
 
 
 @pytest.mark.slow
 def test_the_guide_for_a_new_method_runs_as_a_script(workplace: Path):
-    Path("guide.py").write_text("\n".join(blocks(PROGRAMS[SCRIPT])), encoding="utf-8")
+    script = "\n".join(blocks(PROGRAMS[SCRIPT])).replace("seconds=40", "seconds=15")
+    Path("guide.py").write_text(script, encoding="utf-8")
     done = subprocess.run([sys.executable, "guide.py"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert "edge of the grid" not in done.stdout

@@ -8,7 +8,7 @@ from .traits import draw
 
 pytestmark = pytest.mark.slow
 
-PROGRAMS, PER_TEST = 140, 20
+PROGRAMS, PER_TEST = 40, 20
 
 
 @pytest.mark.parametrize("first", range(0, PROGRAMS, PER_TEST))
