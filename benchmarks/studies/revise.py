@@ -15,7 +15,7 @@ from pathlib import Path
 from offbeat.cli import main as offbeat
 from offbeat.studies import Study, load_results, load_study
 from offbeat.studies.adapting.parts import prerequisites
-from offbeat.studies.budget_rule import PUBLISHED_AS_COMPLETED, PUBLISHED_IN_STEP
+from offbeat.studies.budget_rule import PUBLISHED_AS_COMPLETED, is_in_step
 from offbeat.studies.design import design_digest
 from offbeat.studies.measures import Measurements
 from offbeat.studies.saved import MANIFEST, save_results
@@ -85,7 +85,7 @@ if __name__ == "__main__":
         # Outside the catalog, every study would have the default rules.
         rule = "completed" if name in PUBLISHED_AS_COMPLETED else "begun"
         options = ["--budget.counts", rule, "--out", directory, *options]
-        if name not in PUBLISHED_IN_STEP:
+        if not is_in_step(load_study(name), Path(directory)):
             options += ["--evaluate_in_step", "false"]
         sys.argv[1:] = ["study", str(path), "--part", ",".join(parts), *options]
         sys.exit(offbeat())

@@ -24,6 +24,7 @@ import torch
 from offbeat.core.trace import Trace
 from offbeat.methods import SGD
 from offbeat.runs.run import Metrics, Run
+from offbeat.studies import load_study
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import simulated, small_experiment
 from tests.support.hosts import wait_until
@@ -68,6 +69,11 @@ def figures_of(name: str, arguments: Sequence[str], folder: Path) -> dict[str, A
 def test_benchmark_imports_and_is_listed_in_the_readme(name: str):
     assert callable(load(name).main)
     assert f"`{name.removesuffix('.__main__')}`" in (FOLDER / "README.md").read_text()
+
+
+def test_a_revision_runs_no_part_of_an_unchanged_study():
+    study = load_study("topology")
+    assert load("studies.revise").changed_parts(study, study) == []
 
 
 @pytest.mark.parametrize(
