@@ -21,6 +21,7 @@ SMALL = "--problem LeastSquares --workers 2 --budget.samples 320 --jobs 1"
 SWEEP = f"sweep --method SGD {SMALL} --over seed=0,1"
 
 
+@pytest.mark.timeout(600)  # Each of Ray's workers imports PyTorch.
 @pytest.mark.parametrize("scenario", ["two_nodes", "local_instance"])
 def test_ray_writes_the_same_files_and_contacts_no_other_host(scenario):
     if reason := skip_reason():
@@ -34,7 +35,7 @@ def test_ray_writes_the_same_files_and_contacts_no_other_host(scenario):
             cwd=home,
             env=kept | {"HOME": home, "RAY_TMPDIR": home},
             check=False,
-            timeout=280,
+            timeout=580,
         )
         assert done.returncode == 0, done.stderr
         names, counts = map(str.split, host.run(["cat", "/proc/net/snmp"]).stdout.split("\n")[:2])
