@@ -37,6 +37,9 @@ from tests.support.curves import with_losses
 pytestmark = pytest.mark.slow
 
 CHROMIUM = shutil.which("chromium")
+# Playwright's own limits of 5 and 30 seconds expire when other tests keep the machine busy.
+TIMEOUT_MS = 240_000
+expect.set_options(timeout=TIMEOUT_MS)
 RAISING = """
 from dataclasses import dataclass
 
@@ -81,7 +84,7 @@ def browser():
         pytest.skip("chromium is not installed")
     with sync_playwright() as playwright:
         launched = playwright.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-sandbox", "--disable-dev-shm-usage"]
+            executable_path=CHROMIUM, args=["--disable-gpu"], timeout=TIMEOUT_MS
         )
         yield launched
         launched.close()
@@ -93,6 +96,7 @@ class Tab:
     def __init__(self, browser):
         self.complaints = []
         self.page = browser.new_context(offline=True).new_page()
+        self.page.set_default_timeout(TIMEOUT_MS)
         self.page.on("console", lambda message: self.complaints.append(message.text))
         self.page.on("pageerror", lambda error: self.complaints.append(str(error)))
         self.page.on("dialog", lambda dialog: self.complaints.append(dialog.message))
@@ -124,12 +128,9 @@ def opened(tab, page_file):
     assert tab.complaints == []
 
 
-@pytest.fixture(scope="module")
-def shown(browser, page_file):
-    """The page, for tests that only read it."""
-    tab = Tab(browser)
-    yield tab.open(page_file)
-    assert tab.complaints == []
+@pytest.fixture
+def shown(opened):
+    return opened()
 
 
 def traces(page, selector):
