@@ -78,5 +78,6 @@ def test_a_table_says_that_its_methods_have_different_rules():
 def test_a_study_has_the_rule_of_its_directory_or_else_of_its_results(tmp_path):
     assert not is_in_step(load_study("local"), tmp_path)
     assert is_in_step(load_study("local", overrides={"problem": "Digits"}), tmp_path)
-    with open_store(tmp_path, Execution(), print, in_step=True):
-        assert is_in_step(load_study("local"), tmp_path)
+    assert is_in_step(load_study("topology"), tmp_path)
+    with open_store(tmp_path, Execution(), print, in_step=False):
+        assert not is_in_step(load_study("topology"), tmp_path)

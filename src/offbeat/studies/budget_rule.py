@@ -12,6 +12,8 @@ from .store import MARKER_FILE, directory_settings, read_marker
 
 PUBLISHED_AS_COMPLETED = ("compensation", "one-pass", "regularization", "schedules", "stragglers")
 """The included results of all other built-in studies count begun gradients."""
+PUBLISHED_IN_STEP = ("topology",)
+"""The included results of all other built-in studies evaluated their workers at one moment."""
 
 
 def rule_of(study: Study, directory: Path, default: str | None = None) -> str:
@@ -36,11 +38,9 @@ def rule_of(study: Study, directory: Path, default: str | None = None) -> str:
 
 
 def is_in_step(study: Study, directory: Path) -> bool:
-    """Return the default of `evaluate_in_step` for the study's runs in `directory`.
-
-    The included results evaluated their workers at one moment.
-    """
-    return read_marker(directory).get(IN_STEP_SETTING, not _is_published(study))
+    """Return the default of `evaluate_in_step` for the study's runs in `directory`."""
+    default = not _is_published(study) or study.name in PUBLISHED_IN_STEP
+    return read_marker(directory).get(IN_STEP_SETTING, default)
 
 
 def _default_rule(study: Study) -> str:
