@@ -189,7 +189,7 @@ def make_factory(program):
     if program.factory == "same_instance":
         instance = make_model(fixed)
         if program.new_head:
-            return partial(_with_new_head, instance, fixed), instance
+            return partial(_with_new_head, instance, fixed.but(weights=fixed.weights + 1)), instance
         return lambda: instance, instance
     if program.factory == "loaded_backbone":
         backbone = make_model(fixed.but(extra="frozen")).first

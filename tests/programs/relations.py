@@ -271,6 +271,7 @@ def skipped(program, run, folder):
 def isolated(program, run, folder):
     """The caller's state does not reach a run, and neither the run nor its model changes it."""
     factory, kept = models.make_factory(program)
+    factory()  # It may put a new head on the module that the user keeps.
 
     def state():
         return {

@@ -74,6 +74,22 @@ def test_a_factory_may_put_a_new_head_on_the_reused_model(tmp_path):
     assert_agree(run, train(edited, [], None))
 
 
+@pytest.mark.parametrize("checkpoint", [None, 1000])
+def test_a_run_whose_factory_replaces_a_head_is_found_again(tmp_path, checkpoint):
+    def call(model):
+        options = {"directory": tmp_path, "resume": True, "checkpoint": checkpoint, "seed": 3}
+        return train(partial(with_head, model), [], None, **options)
+
+    model = seeded_model()
+    run = call(model)
+    for each in model, seeded_model():  # In the same process, and as in a new one.
+        assert torch.equal(call(each).vector, run.vector)
+    assert not (tmp_path / "earlier").exists()
+    EDITS["frozen weight"](model)
+    with pytest.raises(ValueError, match="contains a run from before"):
+        call(model)
+
+
 def test_a_layer_that_a_callback_switches_off_stays_off():
     def trained(edit):
         model = seeded_model()

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from ..experiments.experiment import Experiment
-from ..experiments.identity.input_record import InputRecord, record_inputs, settings_checksum
+from ..experiments.identity.input_record import (
+    InputRecord,
+    check_inputs,
+    record_inputs,
+    settings_checksum,
+)
 from ..problems.supervised import DEFAULT_FRACTION, Supervised
 from ..problems.widening import WIDENS
 from ..util.callers import set_context_var
 from .kept_variables import keeping_variables
 from .probe import Probe, changed_beginning, probe
+from .user_state import UserState
 
 _NUMBER = re.compile(r"-?\d+(\.\d+)?(e[-+]?\d+)?")
 
@@ -24,8 +30,26 @@ def shares_probe(setting: str, text: str) -> bool:
 
 
 def record_with_probe(experiment: Experiment) -> InputRecord:
-    """Return the record of inputs of a single run, with its probe."""
-    return check_probe(record_inputs([experiment]), experiment)[0]
+    """Return the record of inputs of a single run, with its probe.
+
+    Recording calls the model factory with a fixed seed. If that changes an input, as when it puts
+    a new head on a reused model, the record also has the result, which any process can reproduce.
+    """
+    start = UserState.of_training(experiment)
+    record = record_inputs([experiment])
+    if start.changes():
+        again = record_inputs([experiment])["parts"]
+        record["parts"] += [entry for entry in again if entry not in record["parts"]]
+    return check_probe(record, experiment)[0]
+
+
+def check_run_inputs(
+    saved: Mapping[str, Any], experiment: Experiment
+) -> tuple[InputRecord, str | None]:
+    """Like `check_inputs`, for a result of `record_with_probe`."""
+    start = UserState.of_training(experiment)
+    record, change = check_inputs(saved, [experiment])
+    return check_inputs(saved, [experiment]) if change and start.changes() else (record, change)
 
 
 def check_probe(record: InputRecord, experiment: Experiment) -> tuple[InputRecord, str | None]:
